@@ -3,10 +3,12 @@
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::Offset;
 use nbd_api::Timestamp;
-use nbd_backup::{Backup, Id, Repository, VolumeId};
+use nbd_backup::{Backup, Catalog, Id, Repository, VolumeId};
 
 use super::failure::Failure;
 use super::failure::FailureKind::NotFound;
+use super::progress::Progress;
+use crate::human;
 
 /// Which backup of a volume to read, and how.
 #[derive(Debug, Clone, Copy, Default)]
@@ -43,10 +45,54 @@ impl BackupChoice {
         })
     }
 
-    /// The chosen backup of the volume `name`.
-    pub async fn require(&self, repository: &Repository, name: &str) -> Result<Backup, Failure> {
-        let found = self.find(repository, repository.volume_id(name)).await?;
-        found.ok_or_else(|| self.missing(&format!("volume {name:?}")))
+    /// The chosen backups of the volumes with these names. Warns if a name can mean another volume.
+    pub async fn require(
+        &self,
+        repository: &Repository,
+        names: &[&str],
+        progress: &Progress,
+    ) -> Result<Vec<Backup>, Failure> {
+        let catalog = repository.catalog().await?;
+        for (directory, error) in catalog.unreadable() {
+            progress.warn(&format!("warning: cannot search the volume {directory}: {error}"));
+        }
+        let mut backups = Vec::new();
+        for name in names {
+            let found = self.find_named(repository, &catalog, name, progress).await?;
+            backups.push(found.ok_or_else(|| self.missing(&format!("volume {name:?}")))?);
+        }
+        Ok(backups)
+    }
+
+    async fn find_named(
+        &self,
+        repository: &Repository,
+        catalog: &Catalog<'_>,
+        name: &str,
+        progress: &Progress,
+    ) -> Result<Option<Backup>, Failure> {
+        let volumes = Vec::from_iter(catalog.named(name));
+        let time = match self.at {
+            None => None,
+            Some(At::Time(time)) => Some(time),
+            Some(At::Id(_)) => {
+                for (volume, _) in volumes {
+                    if let Some(backup) = self.find(repository, volume).await? {
+                        return Ok(Some(backup));
+                    }
+                }
+                return Ok(None);
+            }
+        };
+        let mut found = catalog.find(name, time).await?.into_iter();
+        let Some(backup) = found.next() else { return Ok(None) };
+        let directory = repository.directory_of(&backup);
+        if let Some((_, now)) = volumes.iter().find(|(id, now)| *id == directory && *now != name) {
+            let (name, now) = (human::name(name), human::name(now));
+            progress.warn(&format!("warning: {name} was renamed; its later backups are of {now}"));
+        }
+        found.for_each(|other| warn_of_namesake(name, &other, progress));
+        Ok(Some(backup))
     }
 
     /// The failure if `owner` has no matching backup.
@@ -59,6 +105,14 @@ impl BackupChoice {
         Failure::new(NotFound, format!("{owner} has no backup{which}"))
             .hint("`nbdctl repo list REPO` shows all backups")
     }
+}
+
+/// Names the backup of a volume that `name` does not select.
+pub(super) fn warn_of_namesake(name: &str, other: &Backup, progress: &Progress) {
+    let (name, id, time) = (human::name(name), other.id, other.snapshot.created);
+    progress.warn(&format!(
+        "warning: another volume has had the name {name}; --at {id} chooses its backup of {time:.0}"
+    ));
 }
 
 impl At {

@@ -1,12 +1,14 @@
 //! A backup in a repository, as the source of a copy.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use anyhow::Result;
-use nbd_backup::{Backup, Error, Id, Reader, Repository};
+use nbd_backup::{Backup, Error, Id, Lease, Leases, Reader, Repository};
 use serde::Serialize;
 
+use super::backup::identity::identity_of;
 use super::endpoint::Region;
 use super::engine::lock;
 use super::failure::Failure;
@@ -19,9 +21,19 @@ pub struct BackupImage {
     pub(super) id: Id,
     /// What messages call the backup.
     pub title: String,
+    pub(super) repository: Repository,
+    pub(super) backup: Backup,
     reader: Reader,
+    _lease: Option<Arc<Lease>>,
     /// The damaged ranges so far, if they read as zeroes.
-    zeroed: Option<Mutex<BTreeSet<Zeroed>>>,
+    zeroed: Option<Arc<Mutex<BTreeSet<Zeroed>>>>,
+}
+
+/// A snapshot from which few changes lead to a backup.
+pub(super) struct Base {
+    pub(super) snapshot: nbd_api::Snapshot,
+    /// The bytes in which the backup may differ: ascending, and in whole chunks up to its size.
+    pub(super) differences: Vec<Range<u64>>,
 }
 
 /// A damaged range that was read as zeroes.
@@ -32,14 +44,73 @@ pub struct Zeroed {
 }
 
 impl BackupImage {
+    /// Takes no lease, so a prune can delete the backup.
     pub fn new(repository: &Repository, backup: &Backup, zero_damaged: bool) -> Arc<Self> {
+        Self::holding(None, repository, backup, zero_damaged)
+    }
+
+    /// Keeps prunes away from the backup while the image exists, if the store allows that.
+    pub async fn leased(
+        repository: &Repository,
+        backup: &Backup,
+        zero_damaged: bool,
+        leases: &Leases,
+    ) -> Result<Arc<Self>, Failure> {
+        Ok(Self::holding(leases.take(repository, backup).await?, repository, backup, zero_damaged))
+    }
+
+    fn holding(
+        lease: Option<Lease>,
+        repository: &Repository,
+        backup: &Backup,
+        zero_damaged: bool,
+    ) -> Arc<Self> {
         let (name, time) = (human::name(&backup.volume), backup.snapshot.created);
         Arc::new(Self {
             id: backup.id,
             title: format!("the backup of {name} from {time:.0}"),
+            repository: repository.clone(),
+            backup: backup.clone(),
             reader: repository.reader(backup).sequential(),
-            zeroed: zero_damaged.then(Mutex::default),
+            _lease: lease.map(Arc::new),
+            zeroed: zero_damaged.then(Arc::default),
         })
+    }
+
+    /// The same image without read-ahead, for a caller that needs only some chunks.
+    pub(super) fn scattered(&self) -> Arc<Self> {
+        Arc::new(Self {
+            id: self.id,
+            title: self.title.clone(),
+            repository: self.repository.clone(),
+            backup: self.backup.clone(),
+            reader: self.repository.reader(&self.backup).scattered(),
+            _lease: self._lease.clone(),
+            zeroed: self.zeroed.clone(),
+        })
+    }
+
+    /// Picks the one of `snapshots` whose backup is nearest to this one, and compares their maps.
+    pub(super) async fn base(
+        &self,
+        cluster_id: &str,
+        snapshots: &[nbd_api::Snapshot],
+    ) -> Result<Option<Base>, Failure> {
+        let Self { repository, backup, .. } = self;
+        let source_of =
+            |it: &Backup| snapshots.iter().find(|one| identity_of(cluster_id, one) == it.snapshot);
+        if let Some(snapshot) = source_of(backup) {
+            return Ok(Some(Base { snapshot: snapshot.clone(), differences: Vec::new() }));
+        }
+        let others = match repository.list(repository.directory_of(backup)).await {
+            Err(Error::UnsupportedVersion { .. }) => return Ok(None),
+            listing => listing?.backups,
+        };
+        let bases = others.iter().filter_map(|other| Some((other, source_of(other)?)));
+        let nearest = bases.min_by_key(|(other, _)| other.sequence.abs_diff(backup.sequence));
+        let Some((other, snapshot)) = nearest else { return Ok(None) };
+        let differences = self.reader.differences(&repository.reader(other)).await?;
+        Ok(Some(Base { snapshot: snapshot.clone(), differences }))
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -63,6 +134,10 @@ impl BackupImage {
         let ranges = ranges.iter().map(|it| Zeroed { offset: it.start, length: it.end - it.start });
         lock(zeroed).extend(ranges);
         Ok(data)
+    }
+
+    pub(super) fn has_zeroed(&self) -> bool {
+        self.zeroed.as_ref().is_some_and(|zeroed| !lock(zeroed).is_empty())
     }
 
     /// Warns of each damaged range, and returns them in order.

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use nbd_api::{Page, UpdateVolume, Volume, VolumeDetails};
 use nbd_api_client::requests::{self, List};
 use nbd_api_client::{Reply, Request, wait_out};
+use nbd_backup::Repository;
 use nbd_proto::ExportName;
 use serde::de::DeserializeOwned;
 
@@ -17,7 +18,7 @@ use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, NotFound, Unavailable};
 use super::progress::Progress;
 use super::remote::{Remote, RemoteConfig};
-use super::{ControlApi, CopyOptions, shown_name};
+use super::{ControlApi, CopyOptions, FailedVolumes, shown_name};
 use crate::volume_ref::{self, Existence, VolumeRef};
 
 /// How long to wait for clients to leave. This process has just closed its connections.
@@ -108,15 +109,40 @@ impl ManagedCluster {
 
     /// Changes the settings of the volume with this name.
     pub(super) async fn update(&self, name: &str, update: UpdateVolume) -> Result<Volume, Failure> {
-        self.ask(requests::update_volume(name, &update).once()).await
+        self.ask(requests::update_volume(name, &update)).await
     }
 
     /// The volume with this name, if it exists.
     pub(super) async fn details(&self, name: &str) -> Result<Option<VolumeDetails>, Failure> {
-        match self.ask(requests::volume_details(name).once()).await {
+        match self.ask(requests::volume_details(name)).await {
             Err(failure) if failure.kind() == NotFound => Ok(None),
             details => details.map(Some),
         }
+    }
+
+    /// Adds the failure of a volume to `failed`, or returns it if all further volumes would fail
+    /// too. An outage is only that of a shard if both servers and the `repository` still answer.
+    pub(super) async fn add_failure(
+        &self,
+        failed: &mut FailedVolumes,
+        name: &str,
+        failure: Failure,
+        repository: Option<&Repository>,
+    ) -> Result<(), Failure> {
+        if self.is_mismatched() {
+            return Err(failure);
+        }
+        if failure.kind() == Unavailable
+            && self.send(requests::cluster().once()).await.is_ok()
+            && volume_ref::require_server(&self.options.nbd, Duration::ZERO).await.is_ok()
+        {
+            if let Some(repository) = repository {
+                repository.volumes().await?;
+            }
+            failed.report(name, &failure, &self.progress);
+            return Ok(());
+        }
+        failed.add(name, failure, &self.progress)
     }
 
     pub(super) fn reference(&self, volume: &Volume) -> VolumeRef {
@@ -160,7 +186,7 @@ impl ManagedCluster {
     }
 
     async fn session_ids(&self, name: &str) -> Result<BTreeSet<String>, Failure> {
-        let sessions = self.collect(requests::sessions(Some(name), None).once()).await?;
+        let sessions = self.collect(requests::sessions(Some(name), None)).await?;
         Ok(sessions.items.into_iter().map(|session| session.id).collect())
     }
 }

@@ -32,9 +32,14 @@ impl FailedVolumes {
         if matches!(failure.kind(), Unavailable | NotAllowed | Cancelled) {
             return Err(failure);
         }
-        progress.reporter.volume_failed(name, &failure);
-        self.kinds.push(failure.kind());
+        self.report(name, &failure, progress);
         Ok(())
+    }
+
+    /// Reports a failure that is known to spare the other volumes.
+    pub(super) fn report(&mut self, name: &str, failure: &Failure, progress: &Progress) {
+        progress.reporter.volume_failed(name, failure);
+        self.kinds.push(failure.kind());
     }
 
     /// Fails if any volume has failed, with their common kind. `effect` ends the message.

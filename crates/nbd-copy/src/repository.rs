@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nbd_backup::store::{StoreError, StoreErrorKind};
-use nbd_backup::{CheckReport, Error, PruneOptions, PruneReport, Repository, VolumeId};
+use nbd_backup::{CheckReport, Error, Leases, PruneOptions, PruneReport, Repository, VolumeId};
+use tokio::sync::Notify;
 
 use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, Invalid, NotAllowed, NotFound, Other, Unavailable};
@@ -64,6 +65,27 @@ pub(super) async fn follow<T>(
     progress.defer(followed).await
 }
 
+/// Runs `work`, and then ends the leases that it has taken. A cancellation waits for that.
+pub async fn with_leases<T, F: Future<Output = T>>(
+    progress: &Progress,
+    work: impl FnOnce(Leases) -> F,
+) -> T {
+    let (leases, is_done) = (Leases::default(), Notify::new());
+    let work = async {
+        let result = work(leases.clone()).await;
+        is_done.notify_one();
+        result
+    };
+    let end = progress.defer(async {
+        tokio::select! {
+            () = is_done.notified() => {}
+            () = progress.cancelled() => {}
+        }
+        leases.end().await;
+    });
+    tokio::join!(end, work).1
+}
+
 /// Looks for damage in the backups of a volume, and reads this `share` of their packs.
 pub fn check<'a>(
     repository: &'a Repository,
@@ -71,10 +93,11 @@ pub fn check<'a>(
     share: f64,
     progress: &'a Progress,
 ) -> Call<'a, CheckReport> {
-    progress.call(async move {
+    progress.call(with_leases(progress, move |leases| async move {
+        let _lease = leases.take_all(repository, volume).await;
         let counters = nbd_backup::Progress::default();
         Ok(follow(progress, &counters, repository.check(volume, share, &counters)).await?)
-    })
+    }))
 }
 
 /// Deletes backups of the volume `name`, and the data that no backup needs.
@@ -101,6 +124,10 @@ pub fn prune<'a>(
             (human::name(name), if options.dry_run { "would delete" } else { "deleted" });
         for backup in &report.deleted {
             progress.info(&format!("{name}: {verb} the backup of {:.0}", backup.snapshot.created));
+        }
+        for backup in &report.leased {
+            let time = backup.snapshot.created;
+            progress.info(&format!("{name}: the backup of {time:.0} stays while it is being read"));
         }
         let (freed, kept) =
             (human::amount(report.deleted_bytes), human::counted(report.kept as u64, "backup"));
@@ -137,7 +164,11 @@ impl From<Error> for Failure {
                 None => Other,
             },
             Error::NoRepository => NotFound,
-            Error::AlreadyExists | Error::Locked { .. } | Error::LockLost => Conflict,
+            Error::AlreadyExists
+            | Error::Locked { .. }
+            | Error::LockLost
+            | Error::Kept(_)
+            | Error::Leased(_) => Conflict,
             Error::WrongKey => NotAllowed,
             _ => Other,
         };

@@ -9,12 +9,13 @@ mod volume;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nbd_backup::{Id, Repository};
+use nbd_backup::{Id, Leases, Repository};
 
 use self::saved::{Image, SavedVolume};
 use self::volume::{Restore, Step};
 use super::failure::Failure;
-use super::failure::FailureKind::{Conflict, Other};
+use super::failure::FailureKind::{Conflict, Other, Unavailable};
+use super::repository::with_leases;
 use super::{BackupChoice, Call, FailedVolumes, ManagedCluster, Outcome, Progress, Zeroed};
 use crate::human;
 
@@ -30,6 +31,8 @@ pub struct Options {
     pub repository: Option<Repository>,
     /// If empty, all volumes.
     pub names: Vec<String>,
+    /// Without names, also restore the volumes that their cluster has deleted.
+    pub with_deleted: bool,
     /// Restore the only volume under this name.
     pub new_name: Option<String>,
     pub choice: BackupChoice,
@@ -54,34 +57,41 @@ pub struct Report {
 
 /// Creates the volumes of a backup.
 pub fn run<'a>(options: &'a Options, cluster: &'a ManagedCluster) -> Call<'a, Outcome<Report>> {
-    cluster.progress.call(restore(options, cluster))
+    cluster.progress.call(with_leases(&cluster.progress, |it| restore(options, cluster, it)))
 }
 
 /// Only reads and verifies the data of a backup.
 pub fn check<'a>(options: &'a Options, progress: &'a Arc<Progress>) -> Call<'a, Outcome<Report>> {
-    progress.call(async move {
+    progress.call(with_leases(progress, move |leases| async move {
         let (mut done, mut failed) = (Vec::new(), FailedVolumes::default());
-        for saved in saved::selected(options, &mut failed, progress).await? {
+        for saved in saved::selected(options, &leases, &mut failed, progress).await? {
             match saved.verify(progress).await {
                 Ok(()) => done.push(report(saved, false, progress)),
                 Err(failure) => failed.add(&saved.name, failure, progress)?,
             }
         }
         Ok(Outcome { done, result: failed.check("the backup is damaged") })
-    })
+    }))
 }
 
-async fn restore(options: &Options, cluster: &ManagedCluster) -> Result<Outcome<Report>, Failure> {
+async fn restore(
+    options: &Options,
+    cluster: &ManagedCluster,
+    leases: Leases,
+) -> Result<Outcome<Report>, Failure> {
     let (mut failed, progress) = (FailedVolumes::default(), &cluster.progress);
-    let volumes = saved::selected(options, &mut failed, progress).await?;
+    let volumes = saved::selected(options, &leases, &mut failed, progress).await?;
     let restore = Restore { options, cluster, progress };
-    let mut steps = Vec::new();
+    let (mut steps, repository) = (Vec::new(), options.repository.as_ref());
     for saved in volumes {
         match restore.plan(&saved).await {
             Ok(step) => steps.push((saved, step)),
             // A comparison can meet damage, which must not keep the other volumes away.
             Err(failure) if failure.kind() == Other && matches!(saved.image, Image::Backup(_)) => {
                 failed.add(&saved.name, failure, progress)?;
+            }
+            Err(failure) if failure.kind() == Unavailable => {
+                cluster.add_failure(&mut failed, &saved.name, failure, repository).await?;
             }
             Err(failure) => return Err(failure),
         }
@@ -95,10 +105,7 @@ async fn restore(options: &Options, cluster: &ManagedCluster) -> Result<Outcome<
             progress.info(&format!("keeping {}, which {why}", human::name(&saved.name)));
             done.push(report(saved, true, progress));
         } else if let Err(failure) = restore.apply(&saved, step).await {
-            if cluster.is_mismatched() {
-                return Err(failure);
-            }
-            failed.add(&saved.name, failure, progress)?;
+            cluster.add_failure(&mut failed, &saved.name, failure, repository).await?;
         } else {
             done.push(report(saved, false, progress));
         }

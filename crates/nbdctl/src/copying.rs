@@ -18,7 +18,7 @@ use nbd_service::{HumanDuration, shutdown};
 use serde_json::Value;
 
 pub(crate) use self::display::ProgressDisplay;
-pub(crate) use self::repository::{ChoiceFlags, RepositoryFlags, parse_keep};
+pub(crate) use self::repository::{ChoiceFlags, KeepFlags, RepositoryFlags};
 use crate::api::{ApiFlags, Client, Settings};
 use crate::failure::{FAILED, Failure};
 use crate::nbd_address::{self, NbdServer};

@@ -12,7 +12,7 @@ use nbd_api::{BACKUP_LABEL, Snapshot, Timestamp, Volume, VolumeDetails};
 use nbd_api_client::requests;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{IS_STANDBY, Selection, selected, skip};
+use super::{IS_IMPORTING, IS_STANDBY, Selection, selected, skip};
 use crate::endpoint::Endpoint;
 use crate::export::{self, Source};
 use crate::failure::Failure;
@@ -23,7 +23,7 @@ use crate::managed::{ManagedCluster, export_name};
 use crate::manifest::{self, IMAGES_DIR, MANIFEST_FILE, Manifest, SavedVolume, UNFINISHED_FILE};
 use crate::snapshots::unique_name;
 use crate::{FailedVolumes, check_complete};
-use crate::{human, standby};
+use crate::{claim, human, standby};
 
 /// Starts the label of a temporary snapshot. A hash of the directory follows.
 const TEMPORARY: &str = "temporary-";
@@ -37,17 +37,26 @@ pub(super) async fn run(
     cluster: &ManagedCluster,
 ) -> Result<Vec<SavedVolume>, Failure> {
     let progress = &cluster.progress;
-    let about = cluster.ask(requests::cluster().once()).await?;
-    let (volumes, missing) = selected(selection, cluster).await?;
+    let about = cluster.ask(requests::cluster()).await?;
+    let mut failed = FailedVolumes::default();
+    let (volumes, missing) = selected(selection, cluster, &mut failed).await?;
+    if let Some(chosen) = volumes.iter().find_map(|it| it.snapshot.as_ref()) {
+        let name = human::name(&chosen.export);
+        return Err(Failure::invalid(format!("the backup of {name} needs a repository"))
+            .hint("`nbdctl export` writes the image of a snapshot"));
+    }
+    let volumes = Vec::from_iter(volumes.into_iter().map(|it| it.volume));
+    let unfinished = "the backup is unfinished; repeat the command to continue";
     let mut backup = Unfinished::open(target, cluster.options.restart)?;
     if let Err(refusal) = backup.check_earlier(&volumes) {
         // A volume may only seem deleted, because its shard does not answer.
         check_complete(&missing)?;
+        failed.check(unfinished)?;
         return Err(refusal);
     }
     let dir = target.display();
     progress.info(&format!("{dir} is no repository, so it gets raw images without encryption"));
-    let (mut saved, mut failed) = (Vec::new(), FailedVolumes::default());
+    let mut saved = Vec::new();
     for volume in &volumes {
         if let Some(earlier) = backup.take_earlier(volume) {
             let (name, copied) = (human::name(&volume.name), earlier.copied);
@@ -61,11 +70,9 @@ pub(super) async fn run(
                 saved.push(volume);
             }
             Ok(None) => {}
-            Err(failure) if cluster.is_mismatched() => return Err(failure),
-            Err(failure) => failed.add(&volume.name, failure, progress)?,
+            Err(failure) => cluster.add_failure(&mut failed, &volume.name, failure, None).await?,
         }
     }
-    let unfinished = "the backup is unfinished; repeat the command to continue";
     failed.check(unfinished)?;
     check_complete(&missing).map_err(|failure| failure.note(unfinished))?;
     let count = human::counted(saved.len() as u64, "volume");
@@ -98,11 +105,17 @@ async fn save(
         return skip(selection, &volume, IS_STANDBY, progress).map(|()| None);
     }
     let live = cluster.attach_to_read(&volume).await?;
+    let write = async |endpoint: Endpoint, attached| {
+        if claim::is_present(&endpoint).await? {
+            return skip(selection, &volume, IS_IMPORTING, progress).map(|()| None);
+        }
+        write_image(target, cluster, volume.clone(), endpoint, attached).await.map(Some)
+    };
     let copy = async |snapshot: Result<Snapshot, Failure>| {
         let why = match async { cluster.attach_snapshot(&snapshot?).await }.await {
             Ok(frozen) => {
                 drop(live);
-                return write_image(target, cluster, volume, frozen, 0).await;
+                return write(frozen, 0).await;
             }
             Err(failure) if failure.kind() == Unavailable => return Err(failure),
             Err(failure) => failure.without_notes(),
@@ -115,12 +128,12 @@ async fn save(
                  new data"
             ));
         }
-        write_image(target, cluster, volume, live, attached).await
+        write(live, attached).await
     };
     let with_snapshot = async {
         let snapshot = take_temporary(target, cluster, name).await;
         let saved = tokio::select! {
-            saved = copy(snapshot.clone()) => saved.map(Some),
+            saved = copy(snapshot.clone()) => saved,
             () = progress.cancelled() => Ok(None),
         };
         if let Ok(snapshot) = snapshot {

@@ -1,24 +1,28 @@
 //! Backs up volumes into a repository.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nbd_api::{LAST_BACKUP_LABEL, UpdateVolume, Volume, VolumeSettings};
 use nbd_api_client::{RETRY_DELAY, requests};
 use nbd_backup::store::StoreErrorKind;
-use nbd_backup::{Backup, BackupOptions, BackupReport, Error, PruneOptions, Repository};
-use nbd_model::Schedule;
+use nbd_backup::{
+    Backup, BackupOptions, BackupReport, Error, Homes, LiveVolume, PruneOptions, Repository,
+    VolumeId,
+};
 
+use super::identity::{RESTORED_LABEL, live, origin};
 use super::source::VolumeSource;
-use super::{Selection, selected, skip, why_unfit};
+use super::{Selected, Selection, selected, skip, why_unfit};
 use crate::backup_image::BackupImage;
 use crate::endpoint::Endpoint;
 use crate::failure::Failure;
-use crate::failure::FailureKind::Other;
+use crate::failure::FailureKind::{Other, Unavailable};
 use crate::human;
 use crate::managed::ManagedCluster;
 use crate::repository::{as_successor, follow, prune};
-use crate::{FailedVolumes, Outcome, check_complete, verify};
+use crate::{FailedVolumes, Outcome, check_complete, manifest, verify};
 
 /// A new cluster gets its ID within this time.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,33 +30,64 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(10);
 struct Run<'a> {
     selection: &'a Selection,
     cluster: &'a ManagedCluster,
-    cluster_id: String,
+    cluster_id: &'a str,
     repository: &'a Repository,
-    keep: Option<Schedule>,
+    keep: Option<&'a PruneOptions>,
+    homes: Homes<'a>,
+    /// All volumes of the cluster, once a restored volume has needed them.
+    all: Option<Vec<LiveVolume>>,
+    /// The shards for which this run has waited in vain.
+    silent_shards: BTreeSet<u32>,
     /// One for each volume with a new backup.
     reports: Vec<BackupReport>,
+    failed: FailedVolumes,
 }
 
 pub(super) async fn run(
     selection: &Selection,
     repository: &Repository,
-    keep: Option<Schedule>,
+    keep: Option<&PruneOptions>,
     cluster: &ManagedCluster,
 ) -> Result<Outcome<BackupReport>, Failure> {
-    let progress = &cluster.progress;
-    let (volumes, missing) = selected(selection, cluster).await?;
-    let cluster_id = cluster_id(cluster).await?;
-    let mut run = Run { selection, cluster, cluster_id, repository, keep, reports: Vec::new() };
     let mut failed = FailedVolumes::default();
-    for Volume { name, .. } in &volumes {
-        match run.save(name).await {
-            Ok(()) => {}
-            Err(failure) if cluster.is_mismatched() => return Err(failure),
-            Err(failure) => failed.add(name, failure, progress)?,
-        }
+    let (mut volumes, mut missing) = selected(selection, cluster, &mut failed).await?;
+    let started_at = Instant::now();
+    // A shard may only be electing its leader.
+    while !missing.is_empty() && started_at.elapsed() < cluster.options.retry_for {
+        tokio::time::sleep(RETRY_DELAY).await;
+        (volumes, missing) = selected(selection, cluster, &mut failed).await?;
     }
-    let result = failed.check("remove the cause, and repeat the command");
-    Ok(Outcome { done: run.reports, result: result.and_then(|()| check_complete(&missing)) })
+    let cluster_id = &cluster_id(cluster).await?;
+    let (homes, (all, silent_shards, reports)) =
+        (Homes::new(repository, cluster_id), Default::default());
+    let mut run = Run {
+        selection,
+        cluster,
+        cluster_id,
+        repository,
+        keep,
+        homes,
+        all,
+        silent_shards,
+        reports,
+        failed,
+    };
+    for selected in volumes {
+        let Volume { name, shard, .. } = selected.volume.clone();
+        let Err(failure) = run.save(selected).await else { continue };
+        if failure.kind() == Unavailable {
+            run.silent_shards.insert(shard);
+        }
+        cluster.add_failure(&mut run.failed, &name, failure, Some(repository)).await?;
+    }
+    // Clusters without an ID cannot be told apart.
+    let is_survey = selection.names.is_empty() && !cluster_id.is_empty();
+    let recorded = if is_survey { run.record_deletions().await } else { Ok(()) };
+    let result = run.failed.check("remove the cause, and repeat the command");
+    Ok(Outcome {
+        done: run.reports,
+        result: result.and_then(|()| check_complete(&missing)).and(recorded),
+    })
 }
 
 /// The ID of the cluster. It is empty if the cluster has none; only their random names then tell
@@ -64,6 +99,8 @@ async fn cluster_id(cluster: &ManagedCluster) -> Result<String, Failure> {
         match about.id {
             Some(id) => return Ok(id),
             None if started_at.elapsed() < CLUSTER_ID_TIMEOUT => {}
+            None if started_at.elapsed() < cluster.options.retry_for
+                && !about.missing_shards.is_empty() => {}
             None => return check_complete(&about.missing_shards).map(|()| String::new()),
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -85,36 +122,132 @@ fn explain(error: Error) -> Failure {
 }
 
 impl Run<'_> {
-    /// Backs up the present content of a volume, and then applies `--keep`.
-    async fn save(&mut self, name: &str) -> Result<(), Failure> {
-        let (selection, progress) = (self.selection, &self.cluster.progress);
+    /// Backs up the present content of a volume or its chosen snapshot, and then applies `--keep`.
+    async fn save(
+        &mut self,
+        Selected { volume: listed, snapshot }: Selected,
+    ) -> Result<(), Failure> {
+        let Self { selection, cluster, cluster_id, repository, .. } = *self;
+        let (name, progress) = (&listed.name, &cluster.progress);
+        if self.silent_shards.contains(&listed.shard)
+            && let Err(failure) = cluster.send(requests::volume(name).once()).await
+            && failure.kind() == Unavailable
+        {
+            return Err(failure);
+        }
         // The list of volumes can be hours old.
-        let Some(volume) = self.cluster.details(name).await?.map(|details| details.volume) else {
+        let volume = cluster.details(name).await?.map(|details| details.volume);
+        let Some(volume) = volume.filter(|it| snapshot.is_none() || origin(it) == origin(&listed))
+        else {
             progress.warn(&format!("{} was deleted", human::name(name)));
             return Ok(());
         };
         if let Some(why) = why_unfit(&volume) {
             return skip(selection, &volume, why, progress);
         }
-        let settings = VolumeSettings::from(volume).into();
-        let full = self.cluster.options.restart;
-        let options = BackupOptions { full, ..BackupOptions::new(name, settings) };
-        let mut report = self.copy(&options).await?;
-        if report.resumed {
-            // That was the snapshot of the interrupted run, which may be days old.
-            let present = self.copy(&options).await?;
-            report.read_bytes += present.read_bytes;
-            report.uploaded_bytes += present.uploaded_bytes;
-            report.backup = present.backup;
-        }
-        self.record(&report.backup).await;
+        let source = VolumeSource::new(cluster, cluster_id, &volume, repository.id());
+        let report = match self.store(&volume, snapshot, &source).await {
+            Ok(report) => report,
+            Err(failure) => {
+                let why = source.unfit.get().ok_or(failure)?;
+                return skip(selection, &volume, why, progress);
+            }
+        };
+        self.record(&volume, &report.backup).await;
+        let (directory, spare) = (repository.directory_of(&report.backup), Some(report.backup.id));
         self.reports.push(report);
-        if self.keep.is_some() {
-            let options = PruneOptions { keep: self.keep, ..PruneOptions::default() };
-            let (id, state) = (self.repository.volume_id(name), self.state_directory());
-            prune(self.repository, id, name, &options, state, progress).await.map_err(
+        if let Some(keep) = self.keep.filter(|keep| keep.has_rules()) {
+            let (options, state) = (PruneOptions { spare, ..keep.clone() }, self.state_directory());
+            prune(repository, directory, name, &options, state, progress).await.map_err(
                 |failure| failure.note("the backup is complete; only --keep has failed"),
             )?;
+        }
+        Ok(())
+    }
+
+    /// Makes a backup of `volume` in its directory, and verifies it on request.
+    async fn store(
+        &mut self,
+        volume: &Volume,
+        chosen: Option<nbd_api::Snapshot>,
+        source: &VolumeSource<'_>,
+    ) -> Result<BackupReport, Failure> {
+        let (cluster, name) = (self.cluster, human::name(&volume.name));
+        let snapshot = chosen.map(|chosen| source.introduce(chosen));
+        if let Some(snapshot) = &snapshot {
+            // Another cluster can have a snapshot with this name and id.
+            drop(cluster.attach_to_read(volume).await?);
+            source.require_whole(snapshot).await?;
+        }
+        let live = live(volume, self.repository.id());
+        if live.restored_from.is_some() && self.all.is_none() {
+            self.all = self.list_all().await?;
+        }
+        let home = self.homes.find(&live, &source.list().await?, self.all.as_deref()).await?;
+        if home.is_namesake {
+            let note = format!("note: another volume had the name {name}; its backups count apart");
+            cluster.progress.warn(&note);
+        }
+        let (directory, settings) = (home.directory, VolumeSettings::from(volume.clone()).into());
+        let options = &BackupOptions {
+            home: Some(home),
+            snapshot,
+            read_back: true,
+            full: cluster.options.restart,
+            ..BackupOptions::new(&volume.name, settings)
+        };
+        let mut report = self.copy(source, directory, options).await?;
+        let again = async |report: &mut BackupReport| {
+            let later = self.copy(source, directory, options).await?;
+            report.read_bytes += later.read_bytes;
+            report.uploaded_bytes += later.uploaded_bytes;
+            report.backup = later.backup;
+            Ok::<_, Failure>(())
+        };
+        if report.resumed && !report.backup.chosen {
+            // That was the snapshot of the interrupted run, which may be days old.
+            again(&mut report).await?;
+        }
+        if cluster.options.verify
+            && let Err(failure) = self.verify(source, &report.backup).await
+        {
+            if failure.kind() != Other || !self.mark_all_damage(&report.backup).await? {
+                return Err(failure);
+            }
+            let damage = failure.without_notes();
+            cluster.progress.warn(&format!("warning: {name}: {damage}; repairing it"));
+            again(&mut report).await?;
+            self.verify(source, &report.backup).await?;
+        }
+        Ok(report)
+    }
+
+    /// All volumes of the cluster, unless a shard does not answer.
+    async fn list_all(&self) -> Result<Option<Vec<LiveVolume>>, Failure> {
+        let page = self.cluster.collect(requests::volumes()).await?;
+        let all = page.items.iter().map(|volume| live(volume, self.repository.id()));
+        Ok(page.missing_shards.is_empty().then(|| all.collect()))
+    }
+
+    /// Records which volumes are gone, and lets their backups expire on request.
+    async fn record_deletions(&mut self) -> Result<(), Failure> {
+        let (repository, progress) = (self.repository, &self.cluster.progress);
+        let recorded = async {
+            let census = repository.census(self.cluster_id).await?;
+            let Some(all) = self.list_all().await? else { return Ok(Vec::new()) };
+            Ok::<_, Failure>(census.record(&all).await?)
+        };
+        let deleted = recorded.await.map_err(|failure| {
+            failure.note("the backups are complete; only the record of deleted volumes has failed")
+        })?;
+        let Some(time) = self.keep.and_then(|keep| keep.keep_deleted) else { return Ok(()) };
+        let options = PruneOptions { keep_deleted: Some(time), ..PruneOptions::default() };
+        for (directory, name) in deleted {
+            let state = self.state_directory();
+            let pruned = prune(repository, directory, &name, &options, state, progress).await;
+            if let Err(failure) = pruned {
+                self.failed.add(&name, failure, progress)?;
+            }
         }
         Ok(())
     }
@@ -124,14 +257,16 @@ impl Run<'_> {
     }
 
     /// Backs up one snapshot.
-    async fn copy(&self, options: &BackupOptions) -> Result<BackupReport, Failure> {
-        let Self { cluster, cluster_id, repository, .. } = self;
-        let (progress, name) = (&cluster.progress, human::name(&options.volume));
-        let source = VolumeSource::new(cluster, cluster_id, &options.volume, repository.id());
+    async fn copy(
+        &self,
+        source: &VolumeSource<'_>,
+        directory: VolumeId,
+        options: &BackupOptions,
+    ) -> Result<BackupReport, Failure> {
+        let (progress, name) = (&self.cluster.progress, human::name(&options.volume));
         let (counters, started_at) = (nbd_backup::Progress::default(), Instant::now());
-        let (repository, _proof) =
-            as_successor(repository, repository.volume_id(&options.volume), self.state_directory());
-        let backup = repository.backup(&source, options, &counters);
+        let (repository, _proof) = as_successor(self.repository, directory, self.state_directory());
+        let backup = repository.backup(source, options, &counters);
         let report = follow(progress, &counters, backup).await.map_err(explain)?;
         for warning in &report.warnings {
             progress.warn(&format!("warning: {name}: {warning}"));
@@ -148,9 +283,6 @@ impl Run<'_> {
             human::amount(report.uploaded_bytes),
             human::time(started_at.elapsed().as_secs())
         ));
-        if cluster.options.verify {
-            self.verify(&source, &report.backup).await?;
-        }
         Ok(report)
     }
 
@@ -167,10 +299,25 @@ impl Run<'_> {
         Err(failure.hint(format!("do not rely on backup {}; make another with --full", backup.id)))
     }
 
+    /// Reads all of `backup`, which marks each damaged pack. Returns whether there was one.
+    async fn mark_all_damage(&self, backup: &Backup) -> Result<bool, Failure> {
+        let image = BackupImage::new(self.repository, backup, true);
+        manifest::checksum(&Endpoint::Backup(image.clone()), &self.cluster.progress).await?;
+        Ok(image.has_zeroed())
+    }
+
     /// Tells the cluster the time of the backup, which is good even if that fails.
-    async fn record(&self, Backup { volume, snapshot, .. }: &Backup) {
-        let labels = [(LAST_BACKUP_LABEL.to_owned(), Some(format!("{:.0}", snapshot.created)))];
-        let update = UpdateVolume { labels: labels.into(), ..UpdateVolume::default() };
+    async fn record(&self, volume: &Volume, backup: &Backup) {
+        let (live, time) = (live(volume, self.repository.id()), backup.snapshot.created);
+        let mut update = UpdateVolume::default();
+        if !backup.chosen || live.last_backup < Some(time) {
+            update.labels.insert(LAST_BACKUP_LABEL.to_owned(), Some(format!("{time:.0}")));
+        }
+        // The original still existed. This copy must not take its place after its deletion either.
+        if live.restored_from.is_some_and(|it| it != self.repository.directory_of(backup)) {
+            update.labels.insert(RESTORED_LABEL.to_owned(), None);
+        }
+        let volume = &volume.name;
         if let Err(failure) = self.cluster.update(volume, update).await {
             let name = human::name(volume);
             let warning = format!("warning: cannot set {LAST_BACKUP_LABEL} on {name}: {failure}");

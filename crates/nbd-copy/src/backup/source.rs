@@ -1,25 +1,31 @@
 //! A volume of the cluster, as a repository sees it.
 
+use std::sync::OnceLock;
+
 use async_trait::async_trait;
-use nbd_api::{BACKUP_LABEL, RangeKind};
+use nbd_api::{BACKUP_LABEL, RangeKind, Volume};
 use nbd_api_client::requests;
 use nbd_backup::{ChangedRange, Changes, Id, Snapshot, Source, SourceError};
 use tokio::sync::Mutex;
 
-use super::{refusal, why_unfit};
+use super::identity::{identity_of, origin};
+use super::{IS_IMPORTING, refusal, why_unfit};
+use crate::claim;
 use crate::endpoint::Endpoint;
 use crate::engine::lock;
 use crate::failure::Failure;
-use crate::failure::FailureKind::NotFound;
+use crate::failure::FailureKind::{Conflict, NotFound};
 use crate::managed::{ManagedCluster, export_name};
 
 /// The snapshots of one volume that belong to one repository.
 pub(super) struct VolumeSource<'a> {
     cluster: &'a ManagedCluster,
     cluster_id: &'a str,
-    volume: &'a str,
+    volume: &'a Volume,
     /// The value of [`BACKUP_LABEL`].
     repository: String,
+    /// Why the volume has turned out to be unfit for a backup.
+    pub(super) unfit: OnceLock<&'static str>,
     /// The snapshots that the repository has been told of.
     known: std::sync::Mutex<Vec<nbd_api::Snapshot>>,
     /// The snapshot that is being read.
@@ -30,14 +36,14 @@ impl<'a> VolumeSource<'a> {
     pub(super) fn new(
         cluster: &'a ManagedCluster,
         cluster_id: &'a str,
-        volume: &'a str,
+        volume: &'a Volume,
         repository: Id,
     ) -> Self {
-        let (known, attached) = Default::default();
-        Self { cluster, cluster_id, volume, repository: repository.to_string(), known, attached }
+        let ((unfit, known, attached), repository) = (Default::default(), repository.to_string());
+        Self { cluster, cluster_id, volume, repository, unfit, known, attached }
     }
 
-    /// Attaches `snapshot` at the first call. A backup without changes needs no connection.
+    /// Attaches `snapshot` at the first call.
     pub(super) async fn attach(&self, snapshot: &Snapshot) -> Result<Endpoint, Failure> {
         let mut attached = self.attached.lock().await;
         if let Some((_, endpoint)) = attached.as_ref().filter(|(it, _)| it == snapshot) {
@@ -48,17 +54,50 @@ impl<'a> VolumeSource<'a> {
         Ok(endpoint)
     }
 
-    /// A restore or a mirror can begin to write the volume at any time.
-    async fn require_fit(&self) -> Result<(), Failure> {
-        let volume = self.cluster.ask(requests::volume(self.volume)).await?;
-        why_unfit(&volume).map_or(Ok(()), |why| Err(refusal(why)))
+    /// All snapshots of the volume, which the repository may then use.
+    pub(super) async fn list(&self) -> Result<Vec<Snapshot>, Failure> {
+        self.list_if(|_| true).await
     }
 
-    fn introduce(&self, snapshot: nbd_api::Snapshot) -> Snapshot {
+    async fn list_if(
+        &self,
+        is_wanted: impl Fn(&nbd_api::Snapshot) -> bool,
+    ) -> Result<Vec<Snapshot>, Failure> {
+        let snapshots = self.cluster.snapshots(&self.volume.name).await?;
+        self.require_fit().await?;
+        Ok(snapshots.into_iter().filter(is_wanted).map(|it| self.introduce(it)).collect())
+    }
+
+    fn is_own(&self, snapshot: &nbd_api::Snapshot) -> bool {
+        snapshot.labels.get(BACKUP_LABEL) == Some(&self.repository)
+    }
+
+    /// A restore or a mirror can begin to write the volume at any time. Requests go by its name,
+    /// which another volume can get at any time.
+    async fn require_fit(&self) -> Result<(), Failure> {
+        let volume = self.cluster.ask(requests::volume(&self.volume.name)).await?;
+        if origin(&volume) != origin(self.volume) {
+            let message = "another volume has got this name during the backup";
+            return Err(Failure::new(Conflict, message).hint("repeat the command"));
+        }
+        why_unfit(&volume).map_or(Ok(()), |why| Err(self.refuse(why)))
+    }
+
+    /// Fails if the snapshot shows the middle of an import.
+    pub(super) async fn require_whole(&self, snapshot: &Snapshot) -> Result<(), Failure> {
+        match claim::is_present(&self.attach(snapshot).await?).await? {
+            true => Err(self.refuse(IS_IMPORTING)),
+            false => Ok(()),
+        }
+    }
+
+    fn refuse(&self, why: &'static str) -> Failure {
+        refusal(self.unfit.get_or_init(|| why))
+    }
+
+    pub(super) fn introduce(&self, snapshot: nbd_api::Snapshot) -> Snapshot {
         lock(&self.known).push(snapshot.clone());
-        let nbd_api::Snapshot { id, name, size, created, .. } = snapshot;
-        let (cluster, created) = (self.cluster_id.to_owned(), created.unwrap_or_default());
-        Snapshot { cluster, id, name, size, created }
+        identity_of(self.cluster_id, &snapshot)
     }
 
     fn look_up(&self, Snapshot { id, name, .. }: &Snapshot) -> Result<nbd_api::Snapshot, Failure> {
@@ -70,22 +109,30 @@ impl<'a> VolumeSource<'a> {
 #[async_trait]
 impl Source for VolumeSource<'_> {
     async fn snapshots(&self) -> Result<Vec<Snapshot>, SourceError> {
-        let mut snapshots = self.cluster.snapshots(self.volume).await?;
-        snapshots.retain(|it| it.labels.get(BACKUP_LABEL) == Some(&self.repository));
-        Ok(snapshots.into_iter().map(|it| self.introduce(it)).collect())
+        Ok(self.list_if(|it| self.is_own(it)).await?)
+    }
+
+    async fn other_snapshots(&self) -> Result<Vec<Snapshot>, SourceError> {
+        Ok(self.list_if(|it| !self.is_own(it)).await?)
     }
 
     async fn take_snapshot(&self, name: &str) -> Result<Snapshot, SourceError> {
-        export_name(&format!("{}@{name}", self.volume))
+        export_name(&format!("{}@{name}", self.volume.name))
             .map_err(|_| refusal("its name is too long for NBD to read a snapshot"))?;
         let labels = [(BACKUP_LABEL.to_owned(), self.repository.clone())].into();
         self.require_fit().await?;
-        let snapshot = self.cluster.take_snapshot(self.volume, name, labels).await?;
-        if let Err(failure) = self.require_fit().await {
-            self.cluster.release(&snapshot, false).await?;
+        let snapshot = self.cluster.take_snapshot(&self.volume.name, name, labels).await?;
+        let snapshot = self.introduce(snapshot);
+        let is_usable = async {
+            self.require_fit().await?;
+            self.require_whole(&snapshot).await
+        };
+        if let Err(failure) = is_usable.await {
+            // The next backup deletes a snapshot that stays.
+            let _ = self.delete_snapshot(&snapshot).await;
             return Err(failure.into());
         }
-        Ok(self.introduce(snapshot))
+        Ok(snapshot)
     }
 
     async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), SourceError> {

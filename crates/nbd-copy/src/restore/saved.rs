@@ -1,15 +1,20 @@
 //! The volumes of a backup, in a directory of images or in a repository.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use nbd_access::RULE_PREFIX;
 use nbd_api::{
-    CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL, VolumeSettings,
+    CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL, Volume,
+    VolumeSettings,
 };
-use nbd_backup::{Backup, Repository};
+use nbd_backup::{Backup, Deletions, Leases, Repository};
 
 use super::Options;
+use crate::backup::identity::{RESTORED_LABEL, origin, restored_label};
+use crate::backup_choice::{At, warn_of_namesake};
 use crate::backup_image::BackupImage;
 use crate::endpoint::Endpoint;
 use crate::failure::Failure;
@@ -27,6 +32,8 @@ pub(super) struct SavedVolume {
     pub(super) size: u64,
     pub(super) settings: VolumeSettings,
     pub(super) image: Image,
+    /// Whether `--as` has given it another name. It then is a new volume, like a clone.
+    is_copy: bool,
 }
 
 /// The data of a saved volume.
@@ -42,6 +49,20 @@ impl SavedVolume {
             Image::File { checksum, .. } => checksum.clone(),
             Image::Backup(image) => image.id.to_string(),
         }
+    }
+
+    /// The labels to set or remove, so that the next backup of `volume` continues those of the
+    /// saved volume.
+    pub(super) fn records(&self, volume: &Volume) -> Vec<(String, Option<String>)> {
+        let Image::Backup(image) = &self.image else { return Vec::new() };
+        let BackupImage { repository, backup, .. } = &**image;
+        let is_original =
+            backup.origin() == Some(&origin(volume)) && !volume.labels.contains_key(RESTORED_LABEL);
+        if self.is_copy || is_original {
+            return Vec::new();
+        }
+        let label = restored_label(volume, repository.id(), repository.directory_of(backup));
+        vec![(RESTORED_LABEL.to_owned(), Some(label))]
     }
 
     /// Reads all data, and fails if any is damaged.
@@ -103,25 +124,27 @@ impl Options {
 
 /// Whether a label records the backups or the standby of one volume. No other may inherit it.
 pub(super) fn is_copy_record(label: &str) -> bool {
-    [LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, STANDBY_OF_LABEL].contains(&label)
+    [LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, RESTORED_LABEL, STANDBY_OF_LABEL].contains(&label)
         || label.starts_with(MIRROR_LABEL) && label != CopyKind::Mirror.max_age_label()
 }
 
 /// The volumes that the user asks for. Those with a damaged manifest are added to `failed`.
 pub(super) async fn selected(
     options: &Options,
+    leases: &Leases,
     failed: &mut FailedVolumes,
     progress: &Progress,
 ) -> Result<Vec<SavedVolume>, Failure> {
     options.check()?;
     let mut volumes = match &options.repository {
-        Some(repository) => in_repository(options, repository, failed, progress).await?,
+        Some(repository) => in_repository(options, repository, leases, failed, progress).await?,
         None => in_directory(options)?,
     };
     for saved in &mut volumes {
         saved.settings.labels.retain(|label, _| !is_copy_record(label));
-        if let Some(name) = &options.new_name {
-            saved.name.clone_from(name);
+        if let Some(name) = options.new_name.as_ref().filter(|name| **name != saved.name) {
+            (saved.name, saved.is_copy) = (name.clone(), true);
+            saved.settings.labels.retain(|label, _| !label.starts_with(RULE_PREFIX));
         }
     }
     Ok(volumes)
@@ -130,33 +153,77 @@ pub(super) async fn selected(
 async fn in_repository(
     options: &Options,
     repository: &Repository,
+    leases: &Leases,
     failed: &mut FailedVolumes,
     progress: &Progress,
 ) -> Result<Vec<SavedVolume>, Failure> {
-    let mut backups = Vec::new();
-    for name in BTreeSet::from_iter(&options.names) {
-        backups.push(options.choice.require(repository, name).await?);
-    }
-    if options.names.is_empty() {
-        for volume in repository.volumes().await? {
-            match options.choice.find(repository, volume).await {
-                Ok(found) => backups.extend(found),
-                Err(failure) => failed.add(&volume.to_string(), failure, progress)?,
-            }
-        }
-        backups.sort_by(|a, b| a.volume.cmp(&b.volume));
-    }
+    let names = Vec::from_iter(BTreeSet::from_iter(options.names.iter().map(String::as_str)));
+    let backups = match names.is_empty() {
+        true => of_all_volumes(options, repository, failed, progress).await?,
+        false => options.choice.require(repository, &names, progress).await?,
+    };
     if backups.is_empty() {
         failed.check("nothing was restored")?;
         return Err(options.choice.missing("the repository"));
     }
-    let saved = |backup: Backup| SavedVolume {
-        image: Image::Backup(BackupImage::new(repository, &backup, options.choice.zero_damaged)),
-        name: backup.volume,
-        size: backup.snapshot.size,
-        settings: backup.settings.into(),
-    };
-    Ok(backups.into_iter().map(saved).collect())
+    let mut volumes = Vec::new();
+    for (at, backup) in backups.into_iter().enumerate() {
+        let image = BackupImage::leased(repository, &backup, options.choice.zero_damaged, leases);
+        volumes.push(SavedVolume {
+            image: Image::Backup(image.await?),
+            // The backup may be from before a rename.
+            name: names.get(at).map_or(backup.volume, |name| (*name).to_owned()),
+            size: backup.snapshot.size,
+            settings: backup.settings.into(),
+            is_copy: false,
+        });
+    }
+    Ok(volumes)
+}
+
+/// The chosen backup of each volume that existed at the chosen time. Names the others.
+async fn of_all_volumes(
+    options: &Options,
+    repository: &Repository,
+    failed: &mut FailedVolumes,
+    progress: &Progress,
+) -> Result<Vec<Backup>, Failure> {
+    let (mut backups, mut deletions) = (Vec::new(), Deletions::new(repository));
+    for volume in repository.volumes().await? {
+        let backup = match options.choice.find(repository, volume).await {
+            Ok(Some(backup)) => backup,
+            Ok(None) => continue,
+            Err(failure) => {
+                failed.add(&volume.to_string(), failure, progress)?;
+                continue;
+            }
+        };
+        let is_deleted = match options.choice.at {
+            _ if options.with_deleted => false,
+            None => deletions.since(&backup).await?.is_some(),
+            Some(At::Time(time)) => deletions.since(&backup).await?.is_some_and(|it| it <= time),
+            Some(At::Id(_)) => false,
+        };
+        if is_deleted {
+            let (name, id, time) =
+                (human::name(&backup.volume), backup.id, backup.snapshot.created);
+            progress.warn(&format!(
+                "skipping the deleted volume {name}, whose last backup is {id} of {time:.0}; \
+                 name it, or add --with-deleted"
+            ));
+        } else {
+            backups.push(backup);
+        }
+    }
+    backups.sort_by_key(|backup| (backup.volume.clone(), Reverse(backup.sequence)));
+    backups.dedup_by(|older, newer| {
+        let is_namesake = older.volume == newer.volume;
+        if is_namesake {
+            warn_of_namesake(&older.volume, older, progress);
+        }
+        is_namesake
+    });
+    Ok(backups)
 }
 
 fn in_directory(options: &Options) -> Result<Vec<SavedVolume>, Failure> {
@@ -194,6 +261,7 @@ fn in_directory(options: &Options) -> Result<Vec<SavedVolume>, Failure> {
         },
         name: listed.name,
         size: listed.size,
+        is_copy: false,
     };
     Ok(volumes.into_iter().map(saved).collect())
 }

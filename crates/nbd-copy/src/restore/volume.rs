@@ -364,6 +364,11 @@ impl Restore<'_> {
             let update = UpdateVolume { iops_limit, bandwidth_limit, ..UpdateVolume::default() };
             self.add_setting(volume, update, "limits").await?;
         }
+        let labels = std::collections::BTreeMap::from_iter(saved.records(&now));
+        if !labels.is_empty() {
+            let update = UpdateVolume { labels, ..UpdateVolume::default() };
+            self.add_setting(volume, update, "link to its backups").await?;
+        }
         let description = Some(description.clone());
         self.cluster
             .update(&volume.name, UpdateVolume { description, ..UpdateVolume::default() })

@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use nbd_backup::{Backup, BackupReport};
 use nbd_copy::backup::{self, SavedVolume, Selection};
 use nbd_copy::{Outcome, RateLimit};
-use nbd_model::Schedule;
 use serde_json::{Value, json};
 
 use crate::api::ApiFlags;
 use crate::copying::{
-    self, CopyFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, parse_keep, print_json,
+    self, CopyFlags, KeepFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, print_json,
 };
 use crate::failure::Failure;
 use crate::labels::Label;
@@ -39,13 +38,14 @@ and warns if it has clients.
 Examples:
   nbdctl backup s3://bucket/prod --label tier=gold --keep 'daily:14 weekly:8'
   nbdctl backup /mnt/repo db --key-file prod.key --limit-rate 50MiB
+  nbdctl backup s3://bucket/prod db@monday       # an existing snapshot
   nbdctl backup /mnt/backups/monday              # raw images")]
 pub(crate) struct Args {
     /// A repository, or a new or empty directory whose parent exists.
     #[arg(value_name = "REPO|DIR")]
     target: PathBuf,
 
-    /// The volumes to back up. Default: all.
+    /// The volumes to back up. VOLUME@NAME chooses a snapshot. Default: all volumes.
     #[arg(value_name = "VOLUME")]
     names: Vec<String>,
 
@@ -53,9 +53,8 @@ pub(crate) struct Args {
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", conflicts_with = "names")]
     labels: Vec<Label>,
 
-    /// After the backup of a volume, delete those of its backups that this schedule does not keep.
-    #[arg(long, value_name = "SCHEDULE", value_parser = parse_keep)]
-    keep: Option<Schedule>,
+    #[command(flatten)]
+    keep: KeepFlags,
 
     /// Read and store all data again, instead of the changes.
     #[arg(long)]
@@ -88,6 +87,7 @@ pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     args.confirm_directory()?;
     args.common.restart |= args.full;
     let Args { target, names, labels, keep, full, limit_rate, repository, common } = args;
+    let keep = keep.get();
     let progress = &ProgressDisplay::new(common.quiet);
     let cluster = &common.cluster(api_flags, limit_rate, progress)?;
     let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
@@ -103,7 +103,7 @@ pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         let repository = &repository.open(&target).await?;
         let Outcome { done, result } =
-            backup::to_repository(selection, repository, keep, cluster).await?;
+            backup::to_repository(selection, repository, keep.as_ref(), cluster).await?;
         let count = human::counted(done.len() as u64, "volume");
         progress.info(&format!("backed up {count} to {}", target.display()));
         let printed = print_json(api_flags, progress, &done.iter().map(entry).collect());

@@ -4,15 +4,16 @@ mod check;
 mod delete;
 mod export;
 mod init;
+mod keep;
 mod list;
 mod serve;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Subcommand;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use nbd_backup::{Listing, Repository, VolumeId};
+use nbd_backup::{Catalog, Listing, Repository, VolumeId};
 
 use crate::api::ApiFlags;
 use crate::copying::{self, ProgressDisplay, RepositoryFlags};
@@ -36,7 +37,12 @@ Exit codes:
   5   wrong key, credentials or certificate
   64  invalid option, variable or key file";
 
+const LIST_HINT: &str = "`nbdctl repo list REPO` shows all backups";
+
 const INTERRUPTED: &str = "interrupted; repeat the command";
+
+/// Lists show this many digits of an identity, and arguments need as many.
+const IDENTITY_DIGITS: usize = 8;
 
 /// The number of volumes that are listed at once, to hide the latency of S3.
 const CONCURRENT_LISTINGS: usize = 4;
@@ -69,7 +75,9 @@ enum Command {
     /// Delete chosen backups of a volume, even the newest.
     #[command(alias = "rm")]
     Forget(delete::ForgetArgs),
-    /// Remove the locks of killed runs.
+    /// Protect chosen backups from each prune.
+    Keep(keep::Args),
+    /// Remove the locks and leases of killed runs.
     Unlock(delete::UnlockArgs),
     /// Copy a backup into a raw image.
     Export(export::Args),
@@ -94,7 +102,7 @@ struct Selection {
     #[command(flatten)]
     repository: Target,
 
-    /// The volumes. Default: all.
+    /// The volumes, by a name that they have or had, or by their identity. Default: all.
     #[arg(value_name = "VOLUME")]
     names: Vec<String>,
 }
@@ -114,6 +122,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::List(args) => (INTERRUPTED, list::run(args, api_flags, progress).boxed_local()),
         Command::Check(args) => (INTERRUPTED, check::run(args, api_flags, progress).boxed_local()),
         Command::Prune(args) => (INTERRUPTED, args.run(api_flags, progress).boxed_local()),
+        Command::Keep(args) => (INTERRUPTED, keep::run(args, api_flags, progress).boxed_local()),
         Command::Forget(args) => {
             args.confirm()?;
             (INTERRUPTED, args.run(api_flags, progress).boxed_local())
@@ -141,12 +150,14 @@ impl Selection {
     async fn open(&self) -> Result<(Repository, Vec<ListedVolume>), Failure> {
         let repository = self.repository.open().await?;
         let all = repository.volumes().await?;
-        let mut chosen = Vec::new();
-        for name in BTreeSet::from_iter(&self.names) {
-            chosen.push((find_volume(&repository, &all, name)?, name.clone()));
-        }
+        let mut chosen = BTreeMap::new();
         if self.names.is_empty() {
             chosen.extend(all.iter().map(|id| (*id, id.to_string())));
+        } else {
+            let catalog = repository.catalog().await?;
+            for name in &self.names {
+                chosen.extend(find_volumes(&catalog, &all, name)?);
+            }
         }
         let list = async |(id, name)| {
             let listing = repository.list(id).await?;
@@ -155,16 +166,27 @@ impl Selection {
         };
         let listings = stream::iter(chosen).map(list).buffered(CONCURRENT_LISTINGS);
         let mut volumes: Vec<ListedVolume> = listings.try_collect().await?;
-        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        volumes
+            .sort_by_key(|it| (it.name.clone(), it.listing.backups.last().map(|it| it.sequence)));
         Ok((repository, volumes))
     }
 }
 
-/// Finds a volume by its name, or by the ID that messages show for an unknown name.
-fn find_volume(repository: &Repository, all: &[VolumeId], name: &str) -> Result<VolumeId, Failure> {
-    let named = Some(repository.volume_id(name)).filter(|id| all.contains(id));
-    named.or_else(|| all.iter().copied().find(|id| id.to_string() == name)).ok_or_else(|| {
-        Failure::new(NOT_FOUND, format!("the repository has no volume {name:?}"))
-            .hint("`nbdctl repo list REPO` shows all backups")
-    })
+/// The volumes that have or had `name`, or else the one with this identity. Each comes with its
+/// present name, or with `name` if the user has given the identity.
+fn find_volumes(
+    catalog: &Catalog<'_>,
+    all: &[VolumeId],
+    name: &str,
+) -> Result<Vec<(VolumeId, String)>, Failure> {
+    let mut found = Vec::from_iter(catalog.named(name).map(|(id, now)| (id, now.to_owned())));
+    if found.is_empty() && name.len() >= IDENTITY_DIGITS {
+        let matching = all.iter().filter(|id| id.to_string().starts_with(name));
+        found.extend(matching.map(|id| (*id, name.to_owned())));
+    }
+    if found.is_empty() {
+        return Err(Failure::new(NOT_FOUND, format!("the repository has no volume {name:?}"))
+            .hint(LIST_HINT));
+    }
+    Ok(found)
 }

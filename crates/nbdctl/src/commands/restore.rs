@@ -33,9 +33,13 @@ pub(crate) struct Args {
     #[arg(value_name = "REPO|DIR")]
     source: PathBuf,
 
-    /// The volumes to restore. Default: all.
+    /// The volumes to restore. Default: all that were not deleted.
     #[arg(value_name = "VOLUME")]
     names: Vec<String>,
+
+    /// Without names, also restore the volumes that were deleted before the last run of `backup`.
+    #[arg(long, conflicts_with = "names")]
+    with_deleted: bool,
 
     /// Restore the volume under this name.
     #[arg(long = "as", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
@@ -97,6 +101,7 @@ async fn open(args: &Args) -> Result<Options, Failure> {
         source: args.source.clone(),
         repository: None,
         names: args.names.clone(),
+        with_deleted: args.with_deleted,
         new_name: args.new_name.clone(),
         choice: args.choice.get(),
         overwrite: args.overwrite,

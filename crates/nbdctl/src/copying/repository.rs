@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use nbd_backup::store::{Location, StoreError, StoreErrorKind};
-use nbd_backup::{Error, Repository};
+use nbd_backup::{Error, PruneOptions, Repository};
 use nbd_copy::{At, BackupChoice};
-use nbd_model::Schedule;
+use nbd_service::HumanDuration;
 
 use super::key_file;
 use crate::failure::{Failure, NOT_ALLOWED, NOT_FOUND};
@@ -85,13 +85,25 @@ impl RepositoryFlags {
     }
 }
 
-/// Parses `--keep`. The schedule `none` could mean both "keep nothing" and "delete nothing".
-pub(crate) fn parse_keep(text: &str) -> Result<Schedule, String> {
-    match text.parse::<Schedule>() {
-        Ok(schedule) if schedule.is_none() => {
-            Err("give a rule such as daily:14, or omit the option to keep all backups".to_owned())
-        }
-        parsed => parsed.map_err(|error| error.to_string()),
+/// Flags of the commands that let backups expire.
+#[derive(Debug, clap::Args)]
+pub(crate) struct KeepFlags {
+    /// Delete the backups that no rule keeps: last:N, hourly:N, daily:N, weekly:N, monthly:N and
+    /// yearly:N. Default: keep all.
+    #[arg(long, value_name = "SCHEDULE", value_parser = PruneOptions::keeping)]
+    keep: Option<PruneOptions>,
+
+    /// Delete all backups of a volume this long after its deletion, such as 90d. Default: never.
+    #[arg(long, value_name = "TIME")]
+    keep_deleted: Option<HumanDuration>,
+}
+
+impl KeepFlags {
+    /// `None` if no flag is set.
+    pub(crate) fn get(&self) -> Option<PruneOptions> {
+        let keep_deleted = self.keep_deleted.map(HumanDuration::get);
+        let options = PruneOptions { keep_deleted, ..self.keep.clone().unwrap_or_default() };
+        (self.keep.is_some() || keep_deleted.is_some()).then_some(options)
     }
 }
 

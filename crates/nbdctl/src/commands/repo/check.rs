@@ -37,10 +37,12 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let (repository, volumes) = args.selection.open().await?;
     let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
+    let share = args.read_data.unwrap_or(0.0);
+    let mut has_read_chunks = share > 0.0;
     for ListedVolume { id, name, .. } in &volumes {
-        let share = args.read_data.unwrap_or(0.0);
         let checked = repository::check(&repository, *id, share, progress).await;
         let checked = checked.and_then(|report| {
+            has_read_chunks |= report.read_bytes > 0;
             reports.push(json!({
                 "volume": name,
                 "backups": report.backups,
@@ -55,7 +57,10 @@ pub(super) async fn run(
     }
     let printed = print_json(api_flags, progress, &reports.into());
     failed.check("the repository did not pass the check")?;
-    progress.info("found no damage");
+    progress.info(match has_read_chunks {
+        true => "found no damage",
+        false => "found no damage, but read no chunk of data; --read-data does that",
+    });
     printed
 }
 

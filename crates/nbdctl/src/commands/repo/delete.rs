@@ -1,14 +1,15 @@
 //! `nbdctl repo prune`, `forget` and `unlock`: the commands that delete objects.
 
-use nbd_backup::{Id, PruneOptions, PruneReport};
+use std::collections::BTreeMap;
+
+use nbd_backup::{Id, PruneOptions, PruneReport, Repository, VolumeId};
 use nbd_copy::{FailedVolumes, repository};
-use nbd_model::Schedule;
 use serde_json::{Value, json};
 
-use super::{ListedVolume, Selection, Target, find_volume};
+use super::{LIST_HINT, ListedVolume, Selection, Target, find_volumes};
 use crate::api::ApiFlags;
-use crate::copying::{ProgressDisplay, parse_keep, print_json};
-use crate::failure::Failure;
+use crate::copying::{KeepFlags, ProgressDisplay, print_json};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::human;
 use crate::output::terminal;
 use crate::user_dirs::state_directory;
@@ -17,7 +18,7 @@ use crate::user_dirs::state_directory;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A rule such as daily:14 keeps the first backup of each of the last 14 days that have one. The newest
-backup of a volume always stays, even if the volume was deleted.
+backup of a volume stays, even if the volume was deleted, unless --keep-deleted is set.
 
 Examples:
   nbdctl repo prune s3://bucket/prod --keep 'daily:14 weekly:8' --dry-run
@@ -26,9 +27,8 @@ pub(super) struct PruneArgs {
     #[command(flatten)]
     selection: Selection,
 
-    /// The backups to keep: hourly:N, daily:N, weekly:N and monthly:N. Default: all.
-    #[arg(long, value_name = "SCHEDULE", value_parser = parse_keep)]
-    keep: Option<Schedule>,
+    #[command(flatten)]
+    keep: KeepFlags,
 
     /// Only show what would be deleted.
     #[arg(long)]
@@ -47,7 +47,7 @@ pub(super) struct ForgetArgs {
     #[command(flatten)]
     repository: Target,
 
-    /// The name of the volume.
+    /// The name or the identity of the volume.
     volume: String,
 
     /// The backups to delete.
@@ -66,7 +66,7 @@ pub(super) struct ForgetArgs {
 /// Flags of `nbdctl repo unlock`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The lock of a killed backup or prune expires after 30 minutes. This command ends the wait. Make sure
+The lock or lease of a killed run expires after 30 minutes. This command ends the wait. Make sure
 first that the run has ended. On a terminal, nbdctl asks for confirmation.
 
 Example:
@@ -87,7 +87,7 @@ impl PruneArgs {
         progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
         let (repository, volumes) = self.selection.open().await?;
-        let options = PruneOptions { keep: self.keep, dry_run: self.dry_run, ..Default::default() };
+        let options = PruneOptions { dry_run: self.dry_run, ..self.keep.get().unwrap_or_default() };
         let state = state_directory().ok();
         let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
         for ListedVolume { id, name, .. } in &volumes {
@@ -119,13 +119,44 @@ impl ForgetArgs {
         progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
         let repository = self.repository.open().await?;
-        let id = find_volume(&repository, &repository.volumes().await?, &self.volume)?;
-        let options =
-            PruneOptions { forget: self.ids.clone(), forget_all: self.all, ..Default::default() };
-        let (name, state) = (&self.volume, state_directory().ok());
-        let report =
-            repository::prune(&repository, id, name, &options, state.as_deref(), progress).await?;
-        print_json(api_flags, progress, &json!([entry(name, &report)]))
+        let (name, state, mut reports) = (&self.volume, state_directory().ok(), Vec::new());
+        for (volume, forget) in self.find(&repository).await? {
+            let options = PruneOptions { forget, forget_all: self.all, ..Default::default() };
+            let pruned =
+                repository::prune(&repository, volume, name, &options, state.as_deref(), progress);
+            reports.push(entry(name, &pruned.await?));
+        }
+        print_json(api_flags, progress, &reports.into())
+    }
+
+    /// The volumes that lose backups, each with the IDs of these.
+    async fn find(&self, repository: &Repository) -> Result<BTreeMap<VolumeId, Vec<Id>>, Failure> {
+        let (all, name) = (repository.volumes().await?, &self.volume);
+        let mut volumes = find_volumes(&repository.catalog().await?, &all, name)?;
+        if !self.all && volumes.len() > 1 {
+            let mut found = BTreeMap::<_, Vec<_>>::new();
+            for id in &self.ids {
+                let volume = repository.locate(*id).await?;
+                let Some(volume) = volume.filter(|it| volumes.iter().any(|(id, _)| id == it))
+                else {
+                    let message = format!("the volume has no backup {id}");
+                    return Err(Failure::new(NOT_FOUND, message).hint(LIST_HINT));
+                };
+                found.entry(volume).or_default().push(*id);
+            }
+            return Ok(found);
+        }
+        // A name that is ambiguous or out of date must not cost another volume all its backups.
+        if self.all && (volumes.len() > 1 || volumes[0].1 != *name) {
+            let message =
+                format!("nothing was deleted: {name:?} is not the name of just one volume");
+            let note = |(id, now): &(_, String)| format!("{id} is now {}", human::name(now));
+            let notes = volumes.iter().map(note);
+            return Err(notes
+                .fold(Failure::new(CONFLICT, message), Failure::note)
+                .hint("give the identity of the volume in place of its name"));
+        }
+        Ok([(volumes.remove(0).0, self.ids.clone())].into())
     }
 }
 

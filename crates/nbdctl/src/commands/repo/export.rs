@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use nbd_copy::export::{Options, Source};
+use nbd_copy::repository::with_leases;
 use nbd_copy::{BackupImage, export_name};
 use serde_json::json;
 
@@ -49,11 +50,14 @@ pub(super) async fn run(
     let options = Options { overwrite: *overwrite, zero_damaged: choice.zero_damaged, ..raw };
     export::check_target(&options, progress)?;
     let repository = args.repository.open().await?;
-    let backup = choice.require(&repository, volume).await?;
-    let image = BackupImage::new(&repository, &backup, choice.zero_damaged);
-    progress.info(&format!("reading {}", image.title));
-    export::write(&options, Source::backup(&image), progress).await?;
-    let zeroed = image.report_zeroed(progress);
+    let backup = choice.require(&repository, &[volume], progress).await?.remove(0);
+    let zeroed = with_leases(progress, async |leases| {
+        let image = BackupImage::leased(&repository, &backup, choice.zero_damaged, &leases).await?;
+        progress.info(&format!("reading {}", image.title));
+        export::write(&options, Source::backup(&image), progress).await?;
+        Ok::<_, Failure>(image.report_zeroed(progress))
+    });
+    let zeroed = zeroed.await?;
     if is_stream(file) {
         return Ok(());
     }

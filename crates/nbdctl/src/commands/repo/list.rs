@@ -3,7 +3,7 @@
 use nbd_backup::Backup;
 use serde_json::{Value, json};
 
-use super::Selection;
+use super::{IDENTITY_DIGITS, ListedVolume, Selection};
 use crate::api::ApiFlags;
 use crate::copying::{ProgressDisplay, print_json};
 use crate::failure::{FAILED, Failure};
@@ -12,7 +12,8 @@ use crate::output::{Cell, Column, CommandContext, Output};
 
 pub(super) const HELP: &str = "\
 TIME is the time of the content. STORED is the space that a backup needs, most of which it shares
-with others. ADDED is the part that it uploaded.
+with others. ADDED is the part that it uploaded. IDENTITY stays the same after a rename or a
+restore, and differs for a new volume with an old name.
 
 Examples:
   nbdctl repo list s3://bucket/prod
@@ -25,15 +26,16 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let mut out = CommandContext::new(api_flags)?.out;
     let (_, volumes) = selection.open().await?;
-    let backups = volumes.iter().flat_map(|volume| &volume.listing.backups);
+    let backups = volumes.iter().flat_map(|it| it.listing.backups.iter().map(move |one| (it, one)));
     if out.is_json() {
         print_json(api_flags, progress, &backups.map(entry).collect())?;
     } else {
         let left = ["ID", "VOLUME", "TIME"].map(Column::left);
         let right = ["AGE", "SIZE", "STORED", "ADDED"].map(Column::right);
         let rows = backups.map(|backup| row(&out, backup)).collect();
+        let added = ["IDENTITY", "KEPT"].map(Column::left);
         progress.clear();
-        out.print_rows(left.into_iter().chain(right).collect(), rows)?;
+        out.print_rows(left.into_iter().chain(right).chain(added).collect(), rows)?;
     }
     let mut notes = Vec::new();
     for volume in &volumes {
@@ -47,7 +49,15 @@ pub(super) async fn run(
     Err(notes.into_iter().fold(failure, Failure::note))
 }
 
-fn row(out: &Output, backup: &Backup) -> Vec<Cell> {
+/// `None` for the earlier volumes that an old release has put into the same directory.
+fn identity(volume: &ListedVolume, backup: &Backup) -> Option<String> {
+    (!backup.is_of_predecessor(&volume.listing.backups)).then(|| volume.id.to_string())
+}
+
+fn row(out: &Output, (volume, backup): (&ListedVolume, &Backup)) -> Vec<Cell> {
+    let mut identity = identity(volume, backup).unwrap_or_else(|| "earlier".to_owned());
+    identity.truncate(IDENTITY_DIGITS);
+    let kept = if volume.listing.kept.contains(&backup.id) { "yes" } else { "no" };
     vec![
         backup.id.to_string().into(),
         human::name(&backup.volume).into(),
@@ -56,10 +66,12 @@ fn row(out: &Output, backup: &Backup) -> Vec<Cell> {
         human::size(backup.snapshot.size).into(),
         human::amount(backup.stored_bytes).into(),
         human::amount(backup.added_bytes).into(),
+        identity.into(),
+        kept.to_owned().into(),
     ]
 }
 
-fn entry(backup: &Backup) -> Value {
+fn entry((volume, backup): (&ListedVolume, &Backup)) -> Value {
     json!({
         "volume": backup.volume,
         "id": backup.id,
@@ -69,5 +81,7 @@ fn entry(backup: &Backup) -> Value {
         "data_bytes": backup.data_bytes,
         "stored_bytes": backup.stored_bytes,
         "added_bytes": backup.added_bytes,
+        "identity": identity(volume, backup),
+        "kept": volume.listing.kept.contains(&backup.id),
     })
 }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::Context as _;
+use nbd_backup::Leases;
 use nbd_backup::serve::{Exports, serve};
 use nbd_service::shutdown::StopSignals;
 use serde_json::{Value, json};
@@ -46,18 +47,26 @@ pub(super) fn run(
     let runtime = tokio::runtime::Runtime::new().context("start threads")?;
     let result = runtime.block_on(async {
         let mut signals = StopSignals::install().context("watch for signals")?;
-        tokio::select! {
-            result = listen(args, &mut out, progress) => result,
+        let leases = Leases::default();
+        let result = tokio::select! {
+            result = listen(args, &leases, &mut out, progress) => result,
             _ = signals.next() => Ok(()),
-        }
+        };
+        leases.end().await;
+        result
     });
     // A read from a lost network share may never return.
     runtime.shutdown_background();
     result
 }
 
-async fn listen(args: &Args, out: &mut Output, progress: &ProgressDisplay) -> Result<(), Failure> {
-    let exports = find_exports(&args.selection).await?;
+async fn listen(
+    args: &Args,
+    leases: &Leases,
+    out: &mut Output,
+    progress: &ProgressDisplay,
+) -> Result<(), Failure> {
+    let exports = find_exports(&args.selection).await?.with_leases(leases.clone());
     let listener = TcpListener::bind(args.listen).await.map_err(|error| {
         Failure::new(FAILED, format!("cannot listen on {}: {error}", args.listen))
             .hint("choose another address with --listen")

@@ -1,8 +1,7 @@
 //! Renames volumes, and lists, undeletes and purges deleted ones.
 
 use clap::Subcommand;
-use nbd_api::{DeletedVolume, LAST_BACKUP_LABEL, RenameVolume, UndeleteVolume, Volume};
-use nbd_service::stderr;
+use nbd_api::{DeletedVolume, RenameVolume, UndeleteVolume, Volume};
 
 use crate::api::{Client, ListScope, requests};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
@@ -100,10 +99,7 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
         Command::Rename { old, new } => {
             let response =
                 context.client.send(&requests::rename_volume(&old, &RenameVolume { name: new }))?;
-            let (old, volume) = (human::name(&old), response.value()?);
-            if volume.labels.contains_key(LAST_BACKUP_LABEL) {
-                stderr::print_line(&format!("note: its earlier backups keep the name {old}"));
-            }
+            let old = human::name(&old);
             let text =
                 |_: &Output, it: &Volume| format!("{old} is now {}\n", human::name(&it.name));
             context.out.print_response(&response, text)

@@ -2,7 +2,9 @@
 
 mod faults;
 mod flatten;
+mod identity;
 mod long;
+mod protection;
 mod serve;
 
 use std::collections::BTreeMap;
@@ -194,9 +196,9 @@ fn reading_needs_only_the_key_and_changes_nothing() {
         fs::rename(old.path(name), new.path(name)).unwrap();
     }
     drop(old);
-    // Even a lock that is deleted again changes the time of its directory.
+    // A lease that is deleted again changes only the time of its directory.
     let times = || {
-        let entries = tree(&new.path("r")).into_iter();
+        let entries = tree(&new.path("r")).into_iter().filter(|(path, _)| !path.ends_with("locks"));
         Vec::from_iter(entries.map(|(path, about)| (path, about.modified().unwrap())))
     };
     let before = times();

@@ -1,0 +1,39 @@
+//! What ties a volume of the cluster to its backups in a repository.
+
+use nbd_api::{LAST_BACKUP_LABEL, Volume};
+use nbd_backup::{Id, LiveVolume, Origin, Snapshot, VolumeId};
+
+/// On a restored volume: the directory whose backups it continues.
+pub(crate) const RESTORED_LABEL: &str = "cinderblock/restored-from";
+
+pub(crate) fn origin(volume: &Volume) -> Origin {
+    Origin { id: volume.id.clone(), created: volume.created }
+}
+
+/// What a manifest records about a snapshot.
+pub(crate) fn identity_of(cluster_id: &str, snapshot: &nbd_api::Snapshot) -> Snapshot {
+    let nbd_api::Snapshot { id, name, size, created, .. } = snapshot.clone();
+    Snapshot {
+        cluster: cluster_id.to_owned(),
+        id,
+        name,
+        size,
+        created: created.unwrap_or_default(),
+    }
+}
+
+/// The value of [`RESTORED_LABEL`]. It names `volume` too, so a copy of the label has no effect.
+pub(crate) fn restored_label(volume: &Volume, repository: Id, directory: VolumeId) -> String {
+    let created = volume.created.unwrap_or_default().as_millisecond();
+    format!("{repository}-{directory}-{}-{created}", volume.id)
+}
+
+/// `volume`, as the repository with this ID sees it.
+pub(super) fn live(volume: &Volume, repository: Id) -> LiveVolume {
+    let restored_from = volume.labels.get(RESTORED_LABEL).and_then(|label| {
+        let directory = label.split('-').nth(1)?.parse().ok()?;
+        (*label == restored_label(volume, repository, directory)).then_some(directory)
+    });
+    let last_backup = volume.labels.get(LAST_BACKUP_LABEL).and_then(|time| time.parse().ok());
+    LiveVolume { name: volume.name.clone(), origin: origin(volume), last_backup, restored_from }
+}
