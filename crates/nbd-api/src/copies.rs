@@ -1,4 +1,4 @@
-//! Backups and standby copies. The cluster knows them only by the labels that `nbdctl` sets.
+//! Backups and standby copies. The labels that `nbdctl` sets tell the cluster their ages.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -19,6 +19,9 @@ pub const BACKUP_LABEL: &str = "cinderblock/backup";
 
 /// On the base snapshot of a mirror, in both clusters.
 pub const MIRROR_LABEL: &str = "cinderblock/mirror";
+
+/// On a snapshot that a promotion may use: the time of its content (RFC 3339).
+pub const COMPLETE_LABEL: &str = "cinderblock/mirror-complete";
 
 /// Begins the writer IDs of mirrors: "mirror" in ASCII.
 pub const MIRROR_WRITER_PREFIX: &str = "6d6972726f72";
@@ -59,6 +62,12 @@ pub struct LastCopy {
     pub taken: Timestamp,
     /// Whether the copy is older than the volume allows.
     pub overdue: bool,
+}
+
+/// The time of the content, if a snapshot with these labels is a complete round of a mirror.
+#[must_use]
+pub fn round_time(labels: &Labels) -> Option<Timestamp> {
+    labels.get(COMPLETE_LABEL)?.parse().ok()
 }
 
 impl CopyKind {

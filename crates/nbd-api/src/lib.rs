@@ -11,6 +11,7 @@
 //! - [`changes`]: the ranges in which snapshots differ.
 //! - [`copies`]: the labels and ages of backups and standby copies.
 //! - [`claims`]: the labels of deleted claims of Kubernetes.
+//! - [`fill`]: standbys and unfinished volumes.
 //! - [`certificate`]: the renewal of certificates.
 //! - [`history`]: events and samples; [`capacity`]: disk space.
 //! - [`operation`]: long-running operations.
@@ -35,6 +36,7 @@ pub mod clone;
 pub mod cluster;
 pub mod command;
 pub mod copies;
+pub mod fill;
 pub mod history;
 pub mod node;
 pub mod operation;
@@ -63,6 +65,7 @@ pub use copies::{
     BACKUP_LABEL, CopyAges, CopyKind, DELETED_LABEL, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL,
     LastCopy, MIRROR_LABEL, STANDBY_OF_LABEL,
 };
+pub use fill::{BeginFill, EndFill, Fill, FillKind};
 pub use history::{Event, Events, History, HistoryPoint, HistoryRange};
 pub use node::{Node, NodeDiagnostics, NodeShard, NodeState, UpdateNode, WriteStage};
 pub use operation::{

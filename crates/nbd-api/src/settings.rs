@@ -87,6 +87,7 @@ mod tests {
             snapshot_schedule: Some("daily:7".into()),
             iops_limit: Some(50),
             bandwidth_limit: Some(2 << 20),
+            fill: None,
         }
     }
 
@@ -101,6 +102,7 @@ mod tests {
             size: _,
             created: _,
             modified: _,
+            fill: _,
             description,
             labels,
             snapshot_schedule,

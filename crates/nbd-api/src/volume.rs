@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{HealthStatus, Parent, RecentIo, SnapshotUse, Timestamp};
+use crate::{Fill, HealthStatus, Parent, RecentIo, SnapshotUse, Timestamp};
 
 /// Name-value pairs for finding volumes. A volume has at most 64 labels. A name has 1 to 63 bytes,
 /// and a value has up to 255.
@@ -49,6 +49,9 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 209_715_200)]
     pub bandwidth_limit: Option<u64>,
+    /// Absent unless the volume is a standby, or unfinished. Clients cannot write to it then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fill: Option<Fill>,
 }
 
 /// A volume in a list, with its disk usage and number of clients.

@@ -17,6 +17,7 @@ mod console;
 mod document;
 mod events;
 mod examples;
+mod fills;
 mod guard;
 mod history;
 mod idempotency;
@@ -81,6 +82,8 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(history::volume))
         .routes(routes!(clones::rollback))
         .routes(routes!(clones::flatten))
+        .routes(routes!(fills::begin))
+        .routes(routes!(fills::end))
         .routes(routes!(volumes::resize))
         .routes(routes!(volumes::trace))
         .routes(routes!(sessions::fence))

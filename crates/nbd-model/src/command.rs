@@ -61,12 +61,16 @@
 //! | 38 FinishSplit | 0 | 0 | length = new shard | |
 //! | 39 GuardedDelete (flags as 12) | seq = id of the name | yes | now in ms, options | see `naming` |
 //! | 40 NameVolume | seq = id of the name | yes | now in ms, options | see `naming` |
+//! | 41 BeginFill | seq = branch | yes | offset = now in ms | see `fill` |
+//! | 42 NewFilledVolume | 0 | 0 | length = size | see `fill` |
+//! | 43 EndFill (flag 2: FORCE) | 0 | yes | now in ms, the snapshot or 0 | see `fill` |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
 
 mod branch;
 mod catalogue;
+mod fill;
 mod identity;
 mod kind;
 mod level;
@@ -95,6 +99,7 @@ pub use self::catalogue::{
     encode_create_volume, encode_delete_volume, encode_new_volume, encode_resize_volume,
     encode_set_replacement, encode_update_volume,
 };
+pub use self::fill::{BeginFill, EndFill, encode_new_filled_volume};
 pub use self::identity::{encode_bar_node, encode_set_cluster_id};
 pub use self::kind::CommandKind;
 pub use self::level::{encode_set_format_level, is_split, needs_own_entry};
@@ -164,6 +169,9 @@ impl CommandHeader {
     /// check it. Replay must give the same result, so the check starts with level 4.
     #[must_use]
     pub const fn is_allowed_at(&self, level: FormatLevel) -> bool {
+        if self.kind as u8 >= CommandKind::BeginFill as u8 {
+            return FormatLevel::HEALING.check(level).is_ok();
+        }
         if self.kind as u8 >= CommandKind::LimitVolume as u8 {
             return FormatLevel::GROWTH.check(level).is_ok();
         }

@@ -30,11 +30,11 @@ impl FormatLevel {
     pub const DIRECT_WRITES: Self = Self(5);
 
     /// Adds the limits of volumes, the cluster map, moves and splits: `meta.redb` 8, shard
-    /// snapshot 7, and the commands from 34 on.
+    /// snapshot 7, and the commands 34 to 40.
     pub const GROWTH: Self = Self(6);
 
-    /// Adds the wanted copies and the recovery numbers of shards to the map: `meta.redb` 9 and
-    /// shard snapshot 8.
+    /// Adds the wanted copies and the recovery numbers of shards to the map, and the fills of
+    /// volumes: `meta.redb` 9, shard snapshot 8, and the commands from 41 on.
     pub const HEALING: Self = Self(7);
 
     /// The highest level that this release supports.

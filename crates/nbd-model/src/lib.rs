@@ -7,6 +7,7 @@
 //! - [`cluster_id`]: the ID that tells clusters of the same name apart.
 //! - [`command`]: the operations in a log entry; [`outcome`]: their results.
 //! - [`writer`]: who may write to a volume. [`volume_limits`]: how fast its clients may be.
+//! - [`fill`]: standbys and unfinished volumes, which admit only the writer of a copy.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
 //! - [`snapshot`]: the metadata and names of snapshots. [`snapshot_name`]: `VOLUME@SNAPSHOT`.
 //! - [`schedule`]: when automatic snapshots are taken, and how many are kept.
@@ -26,6 +27,7 @@ pub mod cluster_id;
 pub mod cluster_map;
 pub mod command;
 pub mod extent;
+pub mod fill;
 #[cfg(test)]
 mod golden;
 pub mod id_ranges;
@@ -75,6 +77,7 @@ pub use command::{
     encode_delete_snapshot, encode_delete_volume_with_snapshots, encode_update_snapshot,
 };
 pub use extent::{BlockStatus, Extent};
+pub use fill::{Fill, FillKind};
 pub use id_ranges::IdRanges;
 pub use ids::{
     ChunkIndex, ClusterName, EntryId, Epoch, InvalidName, LogIndex, NodeName, Owner, ReplicaId,

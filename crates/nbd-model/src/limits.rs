@@ -90,6 +90,9 @@ pub const ADDRESS_BYTES_MAX: usize = 300;
 /// Maximum number of registered replicas in a shard, including future members.
 pub const REPLICAS_KNOWN_MAX: usize = 64;
 
+/// Maximum length of the text that identifies the source of a fill. Its length takes one byte.
+pub const FILL_SOURCE_BYTES_MAX: usize = 255;
+
 /// Maximum number of cordoned nodes in a shard.
 pub const CORDONED_MAX: usize = 64;
 

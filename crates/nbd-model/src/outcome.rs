@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+use crate::fill::Fill;
 use crate::ids::{ChunkIndex, Epoch, Owner, SessionId, VolumeId};
 use crate::members::ReplicaInfo;
 use crate::redirect::NameHolder;
 use crate::schedule::Schedule;
 use crate::snapshot::SnapshotInfo;
 use crate::volume_limits::VolumeLimits;
-use crate::writer::{Access, WriteRight};
+use crate::writer::{Access, WriteRight, WriterId};
 
 /// Labels of a volume: names and values, see [`crate::labels`].
 pub type Labels = BTreeMap<String, String>;
@@ -62,6 +63,10 @@ pub struct VolumeInfo {
     /// Unless 0, the volume was deleted at `modified_ms`, and is kept until this time. Its name is
     /// free, and only tells users which volume it was.
     pub kept_until_ms: u64,
+    /// Set while the volume is a standby, or unfinished.
+    pub fill: Option<Arc<Fill>>,
+    /// The writer of the last fill that has ended. Its late commands have no effect.
+    pub last_filler: Option<WriterId>,
 }
 
 /// A rollback that a volume remembers, so that a retry has no effect.
@@ -101,6 +106,8 @@ impl VolumeInfo {
             name_id: id,
             wanted: None,
             kept_until_ms: 0,
+            fill: None,
+            last_filler: None,
         }
     }
 
@@ -108,6 +115,12 @@ impl VolumeInfo {
     #[must_use]
     pub const fn is_deleted(&self) -> bool {
         self.kept_until_ms != 0
+    }
+
+    /// Whether a restore, import or copy has yet to complete the volume.
+    #[must_use]
+    pub fn is_unfinished(&self) -> bool {
+        self.fill.as_ref().is_some_and(|fill| !fill.is_standby())
     }
 
     /// The earlier rollback with this idempotency key.
@@ -161,6 +174,9 @@ pub enum Outcome {
     /// The volume was updated, resized or named, or its flatten has begun or advanced. Contains its
     /// new state.
     VolumeChanged(Box<VolumeInfo>),
+    /// The volume's fill has begun, changed or ended, which can end sessions. Contains its new
+    /// state.
+    FillChanged(Box<VolumeInfo>),
     /// The volume was rolled back.
     VolumeRolledBack {
         /// The new state.
@@ -264,6 +280,14 @@ pub enum Rejection {
     /// The command names a session that is not the last one to get the right.
     #[error("another session has got the right to write meanwhile")]
     RightChanged = 14,
+    /// The volume is a standby.
+    #[error("the volume is a standby: `nbdctl volume promote` makes it an ordinary volume")]
+    Standby = 15,
+    /// A restore, import or copy has yet to complete the volume.
+    #[error(
+        "a restore, import or copy has not finished the volume: wait for that command, or repeat it"
+    )]
+    Unfinished = 16,
     /// The volume cannot be deleted, because it has snapshots.
     #[error("the volume has snapshots")]
     HasSnapshots = 20,
@@ -323,6 +347,8 @@ impl Rejection {
             12 => Self::SharedWriters,
             13 => Self::RightLost,
             14 => Self::RightChanged,
+            15 => Self::Standby,
+            16 => Self::Unfinished,
             20 => Self::HasSnapshots,
             21 => Self::HasClones,
             22 => Self::ChainTooLong,

@@ -10,6 +10,7 @@
 mod changes;
 mod check;
 mod clones;
+mod fills;
 mod leader;
 mod limits;
 mod moved;
@@ -219,7 +220,7 @@ impl Control for ControlService {
     ) -> Result<Response<v1::CreateVolumeReply>, Status> {
         let subject = Subject::change().name(&request.get_ref().name);
         at_leader!(self, request, create_volume, subject, |leader, message, _shard| {
-            leader.create(message).await?
+            leader.create(message, None).await?
         })
     }
 
@@ -240,6 +241,37 @@ impl Control for ControlService {
         let subject = Subject::change().id(request.get_ref().volume);
         at_leader!(self, request, rollback_volume, subject, |leader, message, _shard| {
             leader.rollback_volume(&message).await?
+        })
+    }
+
+    async fn create_filled_volume(
+        &self,
+        request: Request<v1::CreateFilledVolumeRequest>,
+    ) -> Result<Response<v1::CreateVolumeReply>, Status> {
+        let name = request.get_ref().volume.as_ref().map_or("", |volume| &volume.name);
+        let subject = Subject::change().name(name);
+        at_leader!(self, request, create_filled_volume, subject, |leader, message, _shard| {
+            leader.create_filled(message).await?
+        })
+    }
+
+    async fn begin_fill(
+        &self,
+        request: Request<v1::BeginFillRequest>,
+    ) -> Result<Response<v1::FillReply>, Status> {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, begin_fill, subject, |leader, message, _shard| {
+            leader.begin_fill(&message).await?
+        })
+    }
+
+    async fn end_fill(
+        &self,
+        request: Request<v1::EndFillRequest>,
+    ) -> Result<Response<v1::FillReply>, Status> {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, end_fill, subject, |leader, message, _shard| {
+            leader.end_fill(&message).await?
         })
     }
 

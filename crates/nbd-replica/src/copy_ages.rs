@@ -1,11 +1,12 @@
-//! Finds the age of each volume's last backup and standby copy, from the volume's labels.
+//! Finds the age of each volume's last backup and standby copy, from labels.
 
 use std::time::Duration;
 
 use metrics::gauge;
 use nbd_api::CopyKind;
+use nbd_api::copies::round_time;
 use nbd_front::unix_time_ms;
-use nbd_model::{Labels, ShardId};
+use nbd_model::{ShardId, VolumeInfo};
 use nbd_replica_core::metrics::float;
 use nbd_rpc::v1;
 use nbd_service::HumanDuration;
@@ -18,7 +19,7 @@ use crate::limits::{BACKUP_AGE_MAX, COPIES_LISTED_MAX, MIRROR_AGE_MAX};
 pub(crate) fn of(reader: &ShardReader) -> Vec<v1::CopyAges> {
     let (volumes, now_ms) = (reader.copied_volumes(), unix_time_ms());
     let of_kind = |kind| {
-        let copies = volumes.iter().filter_map(|it| last_copy(kind, &it.name, &it.labels, now_ms));
+        let copies = volumes.iter().filter_map(|it| last_copy(reader, kind, it, now_ms));
         summarize(kind, copies.collect())
     };
     CopyKind::ALL.into_iter().filter_map(of_kind).collect()
@@ -35,8 +36,20 @@ pub(crate) fn set_gauges(shard: ShardId, all: &[v1::CopyAges]) {
     }
 }
 
-fn last_copy(kind: CopyKind, volume: &str, labels: &Labels, now_ms: u64) -> Option<v1::LastCopy> {
-    let taken_ms = u64::try_from(kind.last(labels)?.as_millisecond()).unwrap_or(0);
+fn last_copy(
+    reader: &ShardReader,
+    kind: CopyKind,
+    VolumeInfo { name, labels, fill, .. }: &VolumeInfo,
+    now_ms: u64,
+) -> Option<v1::LastCopy> {
+    let taken = match fill {
+        // A standby is as old as what a promotion would give it.
+        Some(fill) if fill.is_standby() && kind == CopyKind::Mirror => {
+            round_time(&reader.volume_snapshot(fill.snapshot?.0)?.labels)?
+        }
+        _ => kind.last(labels)?,
+    };
+    let taken_ms = u64::try_from(taken.as_millisecond()).unwrap_or(0);
     let default = match kind {
         CopyKind::Backup => BACKUP_AGE_MAX,
         CopyKind::Mirror => MIRROR_AGE_MAX,
@@ -44,7 +57,7 @@ fn last_copy(kind: CopyKind, volume: &str, labels: &Labels, now_ms: u64) -> Opti
     let chosen = labels.get(kind.max_age_label()).and_then(|text| parse_age(text));
     let age = Duration::from_millis(now_ms.saturating_sub(taken_ms));
     let overdue = age > chosen.unwrap_or(default);
-    Some(v1::LastCopy { volume: volume.to_owned(), taken_ms, overdue })
+    Some(v1::LastCopy { volume: name.to_string(), taken_ms, overdue })
 }
 
 /// Also accepts days, which settings do not need.

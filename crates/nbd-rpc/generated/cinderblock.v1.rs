@@ -2105,6 +2105,9 @@ pub struct VolumeDescription {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// For a standby or an unfinished volume: its fill, in the encoding of the log. Otherwise empty.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub fill: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeRequest {
@@ -2366,6 +2369,10 @@ pub enum CommandRejection {
     RightLost = 13,
     /// Another session has got the right to write since the front end asked.
     RightChanged = 14,
+    /// The volume is a standby.
+    Standby = 15,
+    /// A restore, import or copy has yet to complete the volume.
+    Unfinished = 16,
     /// The name of the new volume leads to a clone in another shard.
     Redirected = 35,
 }
@@ -2391,6 +2398,8 @@ impl CommandRejection {
             Self::SharedWriters => "COMMAND_REJECTION_SHARED_WRITERS",
             Self::RightLost => "COMMAND_REJECTION_RIGHT_LOST",
             Self::RightChanged => "COMMAND_REJECTION_RIGHT_CHANGED",
+            Self::Standby => "COMMAND_REJECTION_STANDBY",
+            Self::Unfinished => "COMMAND_REJECTION_UNFINISHED",
             Self::Redirected => "COMMAND_REJECTION_REDIRECTED",
         }
     }
@@ -2412,6 +2421,8 @@ impl CommandRejection {
             "COMMAND_REJECTION_SHARED_WRITERS" => Some(Self::SharedWriters),
             "COMMAND_REJECTION_RIGHT_LOST" => Some(Self::RightLost),
             "COMMAND_REJECTION_RIGHT_CHANGED" => Some(Self::RightChanged),
+            "COMMAND_REJECTION_STANDBY" => Some(Self::Standby),
+            "COMMAND_REJECTION_UNFINISHED" => Some(Self::Unfinished),
             "COMMAND_REJECTION_REDIRECTED" => Some(Self::Redirected),
             _ => None,
         }
@@ -2908,6 +2919,111 @@ impl FlattenWait {
             "FLATTEN_WAIT_SPACE" => Some(Self::Space),
             "FLATTEN_WAIT_RESYNC" => Some(Self::Resync),
             "FLATTEN_WAIT_METADATA" => Some(Self::Metadata),
+            _ => None,
+        }
+    }
+}
+/// The state of a volume that admits only the writer of a copy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fill {
+    #[prost(enumeration = "FillKind", tag = "1")]
+    pub kind: i32,
+    /// The writer ID, as 32 hexadecimal digits.
+    #[prost(string, tag = "2")]
+    pub writer: ::prost::alloc::string::String,
+    /// Tells a later run what is being copied. Up to 255 bytes.
+    #[prost(string, tag = "3")]
+    pub source: ::prost::alloc::string::String,
+    /// The id of the snapshot with the last whole content; 0 if there is none.
+    #[prost(uint64, tag = "4")]
+    pub snapshot: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginFillRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// The volume's branch, or its id before the first rollback.
+    #[prost(uint64, tag = "3")]
+    pub branch: u64,
+    #[prost(message, optional, tag = "4")]
+    pub fill: ::core::option::Option<Fill>,
+    /// The writer of the present fill. Without a fill: empty, or the new writer if it holds the volume.
+    #[prost(string, tag = "5")]
+    pub replaces: ::prost::alloc::string::String,
+    /// The name of a snapshot that keeps the present content. Empty takes none.
+    #[prost(string, tag = "6")]
+    pub keep_as: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub now_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndFillRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// The writer of the fill.
+    #[prost(string, tag = "3")]
+    pub writer: ::prost::alloc::string::String,
+    /// Accepts a writer that was fenced.
+    #[prost(bool, tag = "4")]
+    pub force: bool,
+    /// The id of a snapshot whose content the volume gets; 0 keeps the present content.
+    #[prost(uint64, tag = "5")]
+    pub back_to: u64,
+    #[prost(uint64, tag = "6")]
+    pub now_ms: u64,
+}
+/// The volumes of a shard that have no whole content: unfinished ones, or standbys without a round.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IncompleteVolumes {
+    #[prost(enumeration = "FillKind", tag = "1")]
+    pub kind: i32,
+    /// The name of the oldest one.
+    #[prost(string, tag = "2")]
+    pub first: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub count: u32,
+}
+/// What fills a volume. The numbers match those in log records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FillKind {
+    /// Never sent.
+    Unspecified = 0,
+    /// The rounds of a mirror. With the other kinds, the volume is unfinished.
+    Standby = 1,
+    /// The restore of a backup.
+    Restore = 2,
+    /// The import of an image.
+    Import = 3,
+    /// The copy of a snapshot.
+    Copy = 4,
+}
+impl FillKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FILL_KIND_UNSPECIFIED",
+            Self::Standby => "FILL_KIND_STANDBY",
+            Self::Restore => "FILL_KIND_RESTORE",
+            Self::Import => "FILL_KIND_IMPORT",
+            Self::Copy => "FILL_KIND_COPY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FILL_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "FILL_KIND_STANDBY" => Some(Self::Standby),
+            "FILL_KIND_RESTORE" => Some(Self::Restore),
+            "FILL_KIND_IMPORT" => Some(Self::Import),
+            "FILL_KIND_COPY" => Some(Self::Copy),
             _ => None,
         }
     }
@@ -3556,6 +3672,9 @@ pub struct Volume {
     /// Unless 0, the volume was deleted at `modified_ms`, and can be undeleted until this time.
     #[prost(uint64, tag = "33")]
     pub kept_until_ms: u64,
+    /// Absent unless the volume is a standby, or unfinished.
+    #[prost(message, optional, tag = "34")]
+    pub fill: ::core::option::Option<Fill>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateVolumeRequest {
@@ -3585,6 +3704,21 @@ pub struct CreateVolumeReply {
     /// An earlier call with the same key created the volume.
     #[prost(bool, tag = "2")]
     pub repeated: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateFilledVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Its own target is ignored.
+    #[prost(message, optional, tag = "2")]
+    pub volume: ::core::option::Option<CreateVolumeRequest>,
+    #[prost(message, optional, tag = "3")]
+    pub fill: ::core::option::Option<Fill>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FillReply {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RollbackVolumeReply {
@@ -4143,6 +4277,9 @@ pub struct GetShardReply {
     /// The new shard of a split that has not ended.
     #[prost(uint32, optional, tag = "33")]
     pub splitting_into: ::core::option::Option<u32>,
+    /// One element for each kind that has such a volume.
+    #[prost(message, repeated, tag = "34")]
+    pub incomplete: ::prost::alloc::vec::Vec<IncompleteVolumes>,
 }
 /// A volume with its snapshots and all their clones.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4590,6 +4727,46 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::RollbackVolumeReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/RollbackVolume", request)
         }
+        /// Like `CreateVolume`, but the new volume admits only the writer of a copy. Earlier releases
+        /// answer UNIMPLEMENTED to this call and the next two.
+        pub fn create_filled_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateFilledVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateVolumeReply>, Status>> {
+            self.call_create_filled_volume(request.into_request())
+        }
+        fn call_create_filled_volume(
+            &mut self,
+            request: Request<super::CreateFilledVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/CreateFilledVolume", request)
+        }
+        /// Gives a volume without clients to the writer of a copy, or replaces an earlier writer.
+        pub fn begin_fill(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BeginFillRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FillReply>, Status>> {
+            self.call_begin_fill(request.into_request())
+        }
+        fn call_begin_fill(
+            &mut self,
+            request: Request<super::BeginFillRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FillReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/BeginFill", request)
+        }
+        /// Opens a filled volume to clients.
+        pub fn end_fill(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EndFillRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FillReply>, Status>> {
+            self.call_end_fill(request.into_request())
+        }
+        fn call_end_fill(
+            &mut self,
+            request: Request<super::EndFillRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FillReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/EndFill", request)
+        }
         /// Begins to copy the data that a volume inherits from its parent. `GetVolume` reports the
         /// progress.
         pub fn flatten_volume(
@@ -4969,6 +5146,33 @@ pub mod control_server {
         ) -> impl Future<
             Output = Result<Response<super::RollbackVolumeReply>, Status>,
         > + Send;
+        /// Like `CreateVolume`, but the new volume admits only the writer of a copy. Earlier releases
+        /// answer UNIMPLEMENTED to this call and the next two.
+        fn create_filled_volume(
+            &self,
+            request: Request<super::CreateFilledVolumeRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::CreateVolumeReply>, Status>,
+        > + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
+        /// Gives a volume without clients to the writer of a copy, or replaces an earlier writer.
+        fn begin_fill(
+            &self,
+            request: Request<super::BeginFillRequest>,
+        ) -> impl Future<Output = Result<Response<super::FillReply>, Status>> + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
+        /// Opens a filled volume to clients.
+        fn end_fill(
+            &self,
+            request: Request<super::EndFillRequest>,
+        ) -> impl Future<Output = Result<Response<super::FillReply>, Status>> + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
         /// Begins to copy the data that a volume inherits from its parent. `GetVolume` reports the
         /// progress.
         fn flatten_volume(
@@ -5164,6 +5368,18 @@ pub mod control_server {
             &self,
             request: Request<super::RollbackVolumeRequest>,
         ) -> Reply<'_, super::RollbackVolumeReply>;
+        fn create_filled_volume(
+            &self,
+            request: Request<super::CreateFilledVolumeRequest>,
+        ) -> Reply<'_, super::CreateVolumeReply>;
+        fn begin_fill(
+            &self,
+            request: Request<super::BeginFillRequest>,
+        ) -> Reply<'_, super::FillReply>;
+        fn end_fill(
+            &self,
+            request: Request<super::EndFillRequest>,
+        ) -> Reply<'_, super::FillReply>;
         fn flatten_volume(
             &self,
             request: Request<super::FlattenVolumeRequest>,
@@ -5293,6 +5509,24 @@ pub mod control_server {
             request: Request<super::RollbackVolumeRequest>,
         ) -> Reply<'_, super::RollbackVolumeReply> {
             Box::pin(Control::rollback_volume(self, request))
+        }
+        fn create_filled_volume(
+            &self,
+            request: Request<super::CreateFilledVolumeRequest>,
+        ) -> Reply<'_, super::CreateVolumeReply> {
+            Box::pin(Control::create_filled_volume(self, request))
+        }
+        fn begin_fill(
+            &self,
+            request: Request<super::BeginFillRequest>,
+        ) -> Reply<'_, super::FillReply> {
+            Box::pin(Control::begin_fill(self, request))
+        }
+        fn end_fill(
+            &self,
+            request: Request<super::EndFillRequest>,
+        ) -> Reply<'_, super::FillReply> {
+            Box::pin(Control::end_fill(self, request))
         }
         fn flatten_volume(
             &self,
@@ -5493,6 +5727,19 @@ pub mod control_server {
                             request,
                             |service, request| service.rollback_volume(request),
                         )
+                }
+                "/cinderblock.v1.Control/CreateFilledVolume" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.create_filled_volume(request),
+                        )
+                }
+                "/cinderblock.v1.Control/BeginFill" => {
+                    self.0.unary(request, |service, request| service.begin_fill(request))
+                }
+                "/cinderblock.v1.Control/EndFill" => {
+                    self.0.unary(request, |service, request| service.end_fill(request))
                 }
                 "/cinderblock.v1.Control/FlattenVolume" => {
                     self.0

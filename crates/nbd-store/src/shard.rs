@@ -40,6 +40,7 @@ mod ancestry;
 mod attached;
 mod branches;
 pub(crate) mod families;
+mod fills;
 mod flattened;
 mod hole_space;
 mod layers;

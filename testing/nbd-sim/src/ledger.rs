@@ -445,6 +445,9 @@ impl Model {
                 | CommandKind::SetMap
                 | CommandKind::ConfirmClone
                 | CommandKind::DiscardClone
+                | CommandKind::BeginFill
+                | CommandKind::NewFilledVolume
+                | CommandKind::EndFill
                 | CommandKind::BarNode => {}
             }
         }

@@ -1,8 +1,9 @@
 //! Volumes and their sessions.
 
 use nbd_api::{
-    CreateVolume, DeletedVolume, Fenced, Operation, RenameVolume, ResizeVolume, RollbackVolume,
-    RolledBack, Session, TraceVolume, Traced, UndeleteVolume, UpdateVolume, Volume, VolumeDetails,
+    BeginFill, CreateVolume, DeletedVolume, EndFill, Fenced, Operation, RenameVolume, ResizeVolume,
+    RollbackVolume, RolledBack, Session, TraceVolume, Traced, UndeleteVolume, UpdateVolume, Volume,
+    VolumeDetails,
 };
 
 use super::{Deleted, List};
@@ -47,6 +48,15 @@ pub fn resize_volume(name: &str, body: &ResizeVolume, holder: Option<&str>) -> R
 
 pub fn roll_back(name: &str, body: &RollbackVolume, key: Option<&str>) -> Request<RolledBack> {
     Request::post(url(name).then("rollback"), body).with_key(key)
+}
+
+/// The writer ID identifies a repetition. With a `key`, so does another run that creates the volume.
+pub fn begin_fill(name: &str, body: &BeginFill, key: Option<&str>) -> Request<Volume> {
+    Request::post(url(name).then("fill"), body).with_key(key).repeatable()
+}
+
+pub fn end_fill(name: &str, body: &EndFill) -> Request<Volume> {
+    Request::post(url(name).then("release"), body).repeatable()
 }
 
 pub fn flatten_volume(name: &str) -> Request<Operation> {

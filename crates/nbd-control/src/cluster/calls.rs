@@ -137,6 +137,9 @@ calls! { Control, control, target, target, identity:
 calls! { Control, control, target, target, require_upgrade:
     Idempotent clone_volume(CloneVolumeRequest) -> v1::CreateVolumeReply;
     Idempotent rollback_volume(RollbackVolumeRequest) -> v1::RollbackVolumeReply;
+    Idempotent create_filled_volume(CreateFilledVolumeRequest) -> (ShardId, v1::CreateVolumeReply);
+    Idempotent begin_fill(BeginFillRequest) -> v1::FillReply;
+    Idempotent end_fill(EndFillRequest) -> v1::FillReply;
     Idempotent flatten_volume(FlattenVolumeRequest) -> v1::FlattenVolumeReply;
     Idempotent configure_volume(ConfigureVolumeRequest) -> v1::ConfigureVolumeReply;
     Idempotent limit_volume(LimitVolumeRequest) -> v1::LimitVolumeReply;

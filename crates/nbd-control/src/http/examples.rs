@@ -125,6 +125,7 @@ fn volume() -> Volume {
         snapshot_schedule: Some("hourly:24 daily:14".to_owned()),
         iops_limit: Some(5000),
         bandwidth_limit: Some(200 << 20),
+        fill: None,
     }
 }
 
@@ -457,6 +458,23 @@ fn rollback() -> Example {
         .gets(&RolledBack { volume, saved_as, repeated: false })
 }
 
+const WRITER: &str = "5f0c1a7e9b3d4c6281e0a4d7c2b9f813";
+
+fn begin_fill() -> Example {
+    let (kind, source) = (FillKind::Restore, "9b1d6c0e4f7a42d38a5e0c7f1b2d4e68");
+    let keep_as = Some("before-restore-2026-01-31T12:00:00.000Z".to_owned());
+    let request =
+        BeginFill { branch: Some(volume().id), keep_as, ..BeginFill::new(kind, WRITER, source) };
+    let snapshot = Some("0000000000000002".to_owned());
+    let fill = Some(Fill { kind, writer: WRITER.to_owned(), source: source.to_owned(), snapshot });
+    example("beginFill").with("name", "vol1").sends(&request).gets(&Volume { fill, ..volume() })
+}
+
+fn end_fill() -> Example {
+    let request = EndFill { writer: WRITER.to_owned(), force: false, snapshot: None };
+    example("endFill").with("name", "vol1").sends(&request).gets(&volume())
+}
+
 fn cancelled() -> Operation {
     Operation {
         state: OperationState::Ended,
@@ -579,6 +597,8 @@ pub(super) fn examples() -> Vec<Example> {
         volumes("getVolume").gets(&details),
         volumes("updateVolume").sends(&update).gets(&volume()),
         rollback(),
+        begin_fill(),
+        end_fill(),
         volumes("flattenVolume").gets(&flattening()),
         volumes("resizeVolume").sends(&resize).gets(&larger),
         volumes("traceVolume").sends(&TraceVolume { requests: 10 }).gets(&traced),

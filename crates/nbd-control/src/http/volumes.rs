@@ -324,7 +324,7 @@ fn parse_resize(mut fields: Fields) -> Result<ResizeVolume, ErrorResponse> {
 /// Added space reads as zeroes. Attached clients see the new size when they next attach. Shrinking
 /// requires `force` and destroys the data beyond the new size. The API never repeats a forced
 /// shrink that may have taken effect. After a 503, check the size before retrying. While a mirror
-/// holds the volume, a shrink needs `holder`.
+/// holds the volume, a shrink needs `holder`. So does any change while the volume has a `fill`.
 #[utoipa::path(
     post, path = "/volumes/{name}/resize", tag = "volumes", operation_id = "resizeVolume",
     params(
@@ -352,6 +352,13 @@ pub(super) async fn resize(
     let writer = reply.holder.as_deref().and_then(|holder| holder.strip_prefix("writer "));
     let is_in_round = writer.is_some_and(|id| id.starts_with(MIRROR_WRITER_PREFIX));
     let now = reply.volume.ok_or_else(|| incomplete(shard))?;
+    if now.fill.is_some() && size != now.size && params.one("holder").is_none() {
+        let detail = format!(
+            "volume {name:?} keeps its size, because it is a standby or unfinished: resize its \
+             source, or wait for the copy"
+        );
+        return Err(ErrorResponse::new(ProblemType::Conflict, detail));
+    }
     // The round would not notice the lost data if the volume grew again.
     if is_in_round && size < now.size && params.one("holder").is_none() {
         let detail = format!(

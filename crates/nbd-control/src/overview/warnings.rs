@@ -39,6 +39,7 @@ impl Overview {
         warnings.extend(projects::warnings(self));
         warnings.extend(schedules::warnings(self));
         warnings.extend(copies::warnings(self));
+        warnings.extend(copies::incomplete(self));
         warnings.extend(configuration::stale_contacts(self));
         warnings.extend(configuration::warnings(self));
         warnings.extend(clocks::warnings(self));

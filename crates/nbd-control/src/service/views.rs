@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use nbd_access::Principal;
 use nbd_api::time::from_millis;
-use nbd_api::{IoCounts, Parent, RecentIo, RecentRequests, Snapshot, SnapshotUse, Volume};
+use nbd_api::{
+    Fill, FillKind, IoCounts, Parent, RecentIo, RecentRequests, Snapshot, SnapshotUse, Volume,
+};
 use nbd_model::ShardId;
 use nbd_rpc::v1;
 
@@ -25,6 +27,7 @@ pub(crate) fn volume_view(shard: ShardId, volume: v1::Volume) -> Volume {
         branch,
         iops_limit,
         bandwidth_limit,
+        fill,
         ..
     } = volume;
     Volume {
@@ -40,7 +43,13 @@ pub(crate) fn volume_view(shard: ShardId, volume: v1::Volume) -> Volume {
         snapshot_schedule: Some(snapshot_schedule).filter(|text| !text.is_empty()),
         iops_limit: (iops_limit != 0).then_some(iops_limit),
         bandwidth_limit: (bandwidth_limit != 0).then_some(bandwidth_limit),
+        fill: fill.and_then(fill_view),
     }
+}
+
+fn fill_view(v1::Fill { kind, writer, source, snapshot }: v1::Fill) -> Option<Fill> {
+    let snapshot = (snapshot != 0).then(|| id_text(snapshot));
+    Some(Fill { kind: FillKind::from_number(kind)?, writer, source, snapshot })
 }
 
 /// Converts a parent from gRPC to the API type. One of another project looks like a deleted one.

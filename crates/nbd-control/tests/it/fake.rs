@@ -600,6 +600,7 @@ impl Control for Node {
             let (members, leader) = (shard.members.clone(), shard.leader);
             let members = v1::MembersReply { members, leader, term: 3, committed: 9 };
             Ok(v1::GetShardReply {
+                incomplete: Vec::new(),
                 flattens: Vec::new(),
                 largest_family: None,
                 splitting_into: None,

@@ -317,12 +317,15 @@ async fn resolve(
 ) -> Result<ExportInfo, ExportRefusal> {
     check_shard_count(front)?;
     let mut target = exports::target(front, &opened.who, name).await?;
-    handshake.offer_multi_conn(!target.is_single());
-    let (shard, found) = exports::find(front, &opened.who, &target).await?;
-    if let Some(export) = &found {
+    let (shard, mut found) = exports::find(front, &opened.who, &target).await?;
+    let mut is_round = false;
+    if let Some(export) = &mut found {
         let wanted = if export.is_snapshot { Access::ReadOnly } else { target.access };
         target.access = rules::allowed_access(export.permission(&opened.who), wanted)?;
+        is_round = target.access == Access::ReadOnly && export.select_round(target.wants_branch);
     }
+    // Two connections could get different rounds of a standby.
+    handshake.offer_multi_conn(!target.is_single() && !is_round);
     let id = found.as_ref().map(|export| export.id);
     let last_session = open::last_session(&shard, &target, id).await?;
     let described = opened.described.take().filter(|(volume, _)| volume == target.volume);
@@ -347,12 +350,16 @@ async fn resolve(
     }
     let volume = export.id;
     // Only this process sees the client's handshake and machine, on which a writer's right depends.
-    if let (Some(finder), Access::Shared) = (&front.splicing, target.access) {
+    // Its own open also explains why a filled volume is refused.
+    if let (Some(finder), Access::Shared, None) = (&front.splicing, target.access, &export.fill) {
         let agreement = handshake.agreement();
         opened.backend = Some(splice::attach(finder, shard, volume, &info, agreement).await?);
     } else {
         let request = OpenRequest { shard, volume, target, client: &opened.client, replaces };
-        open::open(&request, &mut opened.session).await?;
+        match open::open(&request, &mut opened.session).await {
+            Err(ExportRefusal::Unknown) if is_round => return Err(open::ROUND_CHANGED),
+            opened => opened?,
+        }
     }
     if let Err(refusal) = rules::confirm(shard, &opened.who, &export, target.access).await {
         if let Some(mut session) = opened.session.take() {

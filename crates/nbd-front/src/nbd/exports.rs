@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use nbd_access::{Permission, Principal};
 use nbd_model::{
-    Access, FormatLevel, InvalidWriterId, Labels, NewVolume, Outcome, Rejection, SnapshotName,
-    VolumeId, VolumeInfo, command,
+    Access, Fill, FormatLevel, InvalidWriterId, Labels, NewVolume, Outcome, Rejection,
+    SnapshotName, VolumeId, VolumeInfo, command,
 };
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal};
 use tokio::time::timeout;
@@ -72,19 +72,43 @@ pub(super) struct Export {
     pub(super) volume_id: VolumeId,
     /// The labels of that volume.
     labels: Arc<Labels>,
+    /// Set for a standby and for an unfinished volume, but not for their snapshots.
+    pub(super) fill: Option<Arc<Fill>>,
 }
 
 impl Export {
     pub(super) fn permission(&self, who: &Principal) -> Permission {
         who.permission(&self.volume, &self.labels)
     }
+
+    /// Turns a standby into its last complete round. Returns whether it has one.
+    pub(super) fn select_round(&mut self, wants_branch: bool) -> bool {
+        let round = self.fill.as_ref().filter(|fill| fill.is_standby()).and_then(|it| it.snapshot);
+        let Some((id, size)) = round else { return false };
+        (self.id, self.size, self.is_snapshot) = (id, size, true);
+        if wants_branch {
+            // A device must not continue with another round.
+            self.description = snapshot_description(id);
+        }
+        true
+    }
 }
 
 impl From<VolumeInfo> for Export {
     fn from(volume: VolumeInfo) -> Self {
-        let VolumeInfo { id, name: volume, description, size, labels, .. } = volume;
+        let VolumeInfo { id, name: volume, description, size, labels, fill, .. } = volume;
         let (name, description) = (volume.to_string(), description.to_string());
-        Self { id, name, description, size, is_snapshot: false, volume, volume_id: id, labels }
+        Self {
+            id,
+            name,
+            description,
+            size,
+            is_snapshot: false,
+            volume,
+            volume_id: id,
+            labels,
+            fill,
+        }
     }
 }
 
@@ -195,12 +219,17 @@ async fn find_snapshot(
     Ok(found.map(|snapshot| Export {
         id: snapshot.id,
         name: name.to_string(),
-        // Clients compare this text to tell snapshots of the same name apart. Never change it.
-        description: format!("snapshot {}", snapshot.id.0),
+        description: snapshot_description(snapshot.id),
         size: snapshot.size,
         is_snapshot: true,
+        fill: None,
         ..volume.into()
     }))
+}
+
+/// Clients compare this text to tell snapshots of the same name apart. Never change it.
+fn snapshot_description(id: VolumeId) -> String {
+    format!("snapshot {}", id.0)
 }
 
 /// The description of `VOLUME@ro,branch`. A rollback or a new volume of the same name changes it.

@@ -45,6 +45,23 @@ const RIGHT_LOST: ExportRefusal = ExportRefusal::Forbidden(
 const RIGHT_CHANGED: ExportRefusal =
     ExportRefusal::Platform("the volume's writer has changed during the handshake: try again");
 
+const STANDBY: ExportRefusal = ExportRefusal::Forbidden(
+    "this volume is a standby, and only its mirror writes to it: attach VOLUME@ro, or run \
+     `nbdctl volume promote VOLUME`",
+);
+
+const NO_ROUND: ExportRefusal = ExportRefusal::Platform(
+    "this standby has no complete round yet: let `nbdctl mirror` finish one",
+);
+
+pub(super) const ROUND_CHANGED: ExportRefusal =
+    ExportRefusal::Platform("the standby has got a new round during the handshake: try again");
+
+/// The refusal is temporary, so that a device waits for the copy.
+const UNFINISHED: ExportRefusal = ExportRefusal::Platform(
+    "a restore, import or copy has not finished this volume: wait for that command, or repeat it",
+);
+
 const LEVEL_TOO_LOW: ExportRefusal = ExportRefusal::Unsupported(
     "@ro and @single need format level 3: upgrade all nodes, and run `nbdctl cluster upgrade`",
 );
@@ -136,6 +153,9 @@ async fn refusal(request: &OpenRequest<'_>, rejection: Rejection) -> ExportRefus
             _ => SINGLE_WRITER,
         },
         Rejection::SharedWriters => SHARED_WRITERS,
+        Rejection::Standby if target.access == Access::ReadOnly => NO_ROUND,
+        Rejection::Standby => STANDBY,
+        Rejection::Unfinished => UNFINISHED,
         Rejection::RightLost => RIGHT_LOST,
         Rejection::RightChanged | Rejection::UnknownSession => RIGHT_CHANGED,
         Rejection::UnknownVolume => ExportRefusal::Unknown,

@@ -189,9 +189,10 @@ pub(super) async fn report_writer(
 }
 
 fn volume_from(volume: v1::VolumeDescription) -> VolumeInfo {
-    let v1::VolumeDescription { id, name, size, description, rules } = volume;
+    let v1::VolumeDescription { id, name, size, description, rules, fill } = volume;
     let labels = shared_labels(rules.into_iter().collect());
-    VolumeInfo { labels, ..VolumeInfo::new(VolumeId(id), &name, size, &description) }
+    let fill = nbd_model::Fill::take(&mut nbd_model::input::Input(&fill)).map(Into::into);
+    VolumeInfo { labels, fill, ..VolumeInfo::new(VolumeId(id), &name, size, &description) }
 }
 
 fn rejection_from(rejection: i32) -> Option<Rejection> {
@@ -211,6 +212,8 @@ fn rejection_from(rejection: i32) -> Option<Rejection> {
         v1::CommandRejection::SharedWriters => Rejection::SharedWriters,
         v1::CommandRejection::RightLost => Rejection::RightLost,
         v1::CommandRejection::RightChanged => Rejection::RightChanged,
+        v1::CommandRejection::Standby => Rejection::Standby,
+        v1::CommandRejection::Unfinished => Rejection::Unfinished,
         v1::CommandRejection::Redirected => Rejection::Redirected,
     })
 }

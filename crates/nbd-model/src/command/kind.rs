@@ -92,6 +92,12 @@ pub enum CommandKind {
     GuardedDelete = 39,
     /// Renames or undeletes a volume. Needs [`FormatLevel::GROWTH`].
     NameVolume = 40,
+    /// Gives a volume to the writer of a copy. Needs [`FormatLevel::HEALING`].
+    BeginFill = 41,
+    /// Creates a volume for the writer of a copy. Needs [`FormatLevel::HEALING`].
+    NewFilledVolume = 42,
+    /// Opens a filled volume to clients. Needs [`FormatLevel::HEALING`].
+    EndFill = 43,
 }
 
 impl CommandKind {
@@ -137,6 +143,9 @@ impl CommandKind {
             38 => Self::FinishSplit,
             39 => Self::GuardedDelete,
             40 => Self::NameVolume,
+            41 => Self::BeginFill,
+            42 => Self::NewFilledVolume,
+            43 => Self::EndFill,
             _ => return None,
         })
     }
@@ -145,6 +154,7 @@ impl CommandKind {
     #[must_use]
     pub const fn may_take_snapshot(self) -> bool {
         matches!(self, Self::CreateSnapshot | Self::CloneVolume | Self::RollbackVolume)
+            || matches!(self, Self::BeginFill | Self::EndFill)
     }
 
     /// The flags that are valid for this kind.
@@ -152,7 +162,9 @@ impl CommandKind {
         match self {
             Self::WriteZeroes => FLAG_NO_HOLE,
             Self::DeleteVolume | Self::GuardedDelete => FLAG_FORCE | FLAG_WITH_SNAPSHOTS,
-            Self::ResizeVolume | Self::DeleteSnapshot | Self::RollbackVolume => FLAG_FORCE,
+            Self::ResizeVolume | Self::DeleteSnapshot | Self::RollbackVolume | Self::EndFill => {
+                FLAG_FORCE
+            }
             _ => 0,
         }
     }
@@ -186,6 +198,9 @@ impl CommandKind {
                 | Self::OpenWriter
                 | Self::GuardedDelete
                 | Self::NameVolume
+                | Self::BeginFill
+                | Self::NewFilledVolume
+                | Self::EndFill
         )
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::branch::{FlattenStep, Rollback, decode_rollback, decode_step};
+use super::fill::{self, BeginFill, EndFill};
 use super::level::decode_prepared;
 use super::moves::MoveOrder;
 use super::naming::{GuardedDelete, NameVolume};
@@ -12,6 +13,7 @@ use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, Update
 use super::{SplitOrder, redirect};
 use crate::cluster_id::ClusterId;
 use crate::cluster_map::ClusterMap;
+use crate::fill::Fill;
 use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, ShardId, VolumeId};
 use crate::level::FormatLevel;
 use crate::members::{ReplicaRegistration, decode_node, decode_registration};
@@ -56,6 +58,19 @@ pub enum Command<'a> {
         /// The name and the other properties.
         body: CreateVolumeBody<'a>,
     },
+    /// Like [`Self::CreateVolume`], but a new volume begins with a fill.
+    CreateFilledVolume {
+        /// The size in bytes.
+        size: u64,
+        /// The name and the other properties.
+        body: CreateVolumeBody<'a>,
+        /// The copy that fills the volume.
+        fill: Arc<Fill>,
+    },
+    /// Gives a volume to the writer of a copy.
+    BeginFill(BeginFill<'a>),
+    /// Opens a filled volume to clients.
+    EndFill(EndFill),
     /// Changes the description and labels of a volume.
     UpdateVolume {
         /// The volume to change.
@@ -321,6 +336,9 @@ impl DecodedCommand {
             CommandKind::CreateVolume | CommandKind::NewVolume => {
                 Command::CreateVolume { size: length, body: CreateVolumeBody::decode(body).ok()? }
             }
+            CommandKind::NewFilledVolume => fill::decode_new(&self.header, body)?,
+            CommandKind::BeginFill => Command::BeginFill(BeginFill::decode(&self.header, body)?),
+            CommandKind::EndFill => Command::EndFill(EndFill::decode(&self.header, body)?),
             CommandKind::UpdateVolume => Command::UpdateVolume {
                 volume,
                 now_ms: offset,

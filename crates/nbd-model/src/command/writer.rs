@@ -38,6 +38,15 @@ pub struct WriterClaim {
     pub replaces: SessionId,
 }
 
+impl WriterClaim {
+    /// Whether this is the writer that comes and goes in [`encode_fence`]. A front end never asks
+    /// to replace a session with itself.
+    #[must_use]
+    pub fn is_of_fence(&self) -> bool {
+        self.writer.is_none() && self.session == self.replaces
+    }
+}
+
 /// Opens `session` on `volume`, for reading only.
 #[must_use]
 pub fn encode_open_reader(session: SessionId, volume: VolumeId, owner: Owner) -> Bytes {

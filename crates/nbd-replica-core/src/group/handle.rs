@@ -249,6 +249,7 @@ impl GroupHandle {
         match answer.await.map_err(|_| GroupStopped)? {
             ReplicaReply::Outcome(outcome) => {
                 if let Outcome::VolumeChanged(_)
+                | Outcome::FillChanged(_)
                 | Outcome::VolumeDeleted { .. }
                 | Outcome::SnapshotDeleted { .. } = outcome
                 {

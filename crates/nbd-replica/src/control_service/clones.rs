@@ -9,6 +9,7 @@ use nbd_store::ShardReader;
 use tonic::Status;
 use tracing::info;
 
+use super::fills::not_whole;
 use super::leader::{
     ControlLeader, count, encode_error, refused, run_error, unexpected, unknown_volume,
 };
@@ -28,7 +29,7 @@ fn source_deleted() -> Status {
     Status::not_found("the volume or its snapshot was deleted meanwhile")
 }
 
-fn chain_too_long() -> Status {
+pub(super) fn chain_too_long() -> Status {
     let text = format!(
         "a chain of clones and rollbacks has at most {CHAIN_BRANCHES_MAX} members: run `nbdctl \
          volume flatten` on the source's volume, and use a new snapshot of it"
@@ -119,6 +120,9 @@ impl ControlLeader<'_> {
         match outcome.map_err(|error| run_error(&error))? {
             Outcome::Rejected(Rejection::UnknownVolume) => Err(source_deleted()),
             Outcome::Rejected(Rejection::ChainTooLong) => Err(chain_too_long()),
+            Outcome::Rejected(it @ (Rejection::Standby | Rejection::Unfinished)) => {
+                Err(not_whole(it))
+            }
             Outcome::Rejected(Rejection::LimitReached) if volume.is_some() => {
                 let text = format!(
                     "the shard has its maximum number of volumes or snapshots, or the source has \

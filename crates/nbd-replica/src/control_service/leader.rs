@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nbd_front::{RunError, WriterReport};
 use nbd_model::command::{self, NewVolume, VolumeUpdate};
 use nbd_model::{
-    CommandError, Epoch, FormatLevel, NodeName, Outcome, Rejection, SessionId, SessionInfo,
+    CommandError, Epoch, Fill, FormatLevel, NodeName, Outcome, Rejection, SessionId, SessionInfo,
     VolumeId, VolumeInfo, WriteRight,
 };
 use nbd_replica_core::group::{clock, recent};
@@ -164,6 +164,7 @@ impl ControlLeader<'_> {
     pub(super) async fn create(
         &self,
         request: v1::CreateVolumeRequest,
+        fill: Option<&Fill>,
     ) -> Result<v1::CreateVolumeReply, Status> {
         let v1::CreateVolumeRequest { name, size, description, labels, key, now_ms, .. } = request;
         check::name(&name)?;
@@ -182,8 +183,11 @@ impl ControlLeader<'_> {
             key,
             now_ms,
         };
-        let command = command::encode_new_volume(&new).map_err(encode_error)?;
-        self.new_volume_reply(&name, self.run(command).await?)
+        let command = match fill {
+            Some(fill) => command::encode_new_filled_volume(&new, fill),
+            None => command::encode_new_volume(&new),
+        };
+        self.new_volume_reply(&name, self.run(command.map_err(encode_error)?).await?)
     }
 
     /// Converts the outcome of a command that creates or clones the volume `name`.
@@ -552,6 +556,7 @@ impl ControlLeader<'_> {
             flattens: self.flattens(),
             overdue_schedules: self.overdue_schedules(),
             copies,
+            incomplete: self.incomplete_volumes(),
             largest_family: None,
             splitting_into: reader.lineage().running_split().map(|split| split.origin.shard.0),
             uses_projects: reader.has_access_rules() || self.shard.attached.has_project_client(),

@@ -13,6 +13,7 @@ use tonic::Status;
 use tracing::info;
 
 use super::check::{self, InvalidArgument};
+use super::fills::not_whole;
 use super::leader::{
     ControlLeader, PAGE_BYTES_MAX, count, encode_error, quote, refused, run_error, unexpected,
     unknown_volume,
@@ -276,6 +277,7 @@ impl ControlLeader<'_> {
                 return Err(refused(v1::Conflict::SnapshotExists, None, 0, &text));
             }
             Outcome::Rejected(Rejection::UnknownVolume) => return Err(unknown_volume()),
+            Outcome::Rejected(it @ Rejection::Unfinished) => return Err(not_whole(it)),
             Outcome::Rejected(Rejection::KeyReused) => {
                 let text = "the key was used for a snapshot with another volume, name or labels";
                 return Err(refused(v1::Conflict::KeyReused, None, 0, text));
@@ -377,6 +379,14 @@ impl ControlLeader<'_> {
                 })
             }
             Outcome::Rejected(Rejection::UnknownVolume) => Err(unknown_snapshot()),
+            Outcome::Rejected(Rejection::Standby) => Err(Status::failed_precondition(
+                "the snapshot is the last complete round of a standby, and a promotion needs it: \
+                 only a forced deletion takes it",
+            )),
+            Outcome::Rejected(Rejection::Unfinished) => Err(Status::failed_precondition(
+                "the snapshot has the previous content of an unfinished volume: only a forced \
+                 deletion takes it",
+            )),
             Outcome::Rejected(Rejection::HasClones) => {
                 Err(self.has_clones("the snapshot", &[info]))
             }

@@ -14,6 +14,9 @@ use super::check::InvalidArgument;
 /// Upper bound for the encoded size of a volume and its usage, without name, description or labels.
 const VOLUME_BYTES: usize = 336;
 
+/// Upper bound for the encoded size of a fill, without its source.
+const FILL_BYTES: usize = 56;
+
 /// Encoded size of a label, excluding its name and value.
 const LABEL_BYTES: usize = 8;
 
@@ -33,6 +36,12 @@ pub(super) fn volume(info: &VolumeInfo) -> v1::Volume {
         bandwidth_limit: info.limits.bandwidth,
         name_id: if info.name_id == info.id { 0 } else { info.name_id.0 },
         kept_until_ms: info.kept_until_ms,
+        fill: info.fill.as_ref().map(|fill| v1::Fill {
+            kind: fill.kind as i32,
+            writer: fill.writer.to_string(),
+            source: fill.source.clone(),
+            snapshot: fill.snapshot.map_or(0, |(id, _)| id.0),
+        }),
     }
 }
 
@@ -43,7 +52,8 @@ fn schedule(info: &VolumeInfo) -> String {
 /// Upper bound for the encoded size of a volume.
 pub(super) fn volume_bytes(info: &VolumeInfo) -> usize {
     let labels = info.labels.iter().map(|(name, value)| name.len() + value.len() + LABEL_BYTES);
-    info.name.len() + info.description.len() + VOLUME_BYTES + labels.sum::<usize>()
+    let fill = info.fill.as_ref().map_or(0, |fill| fill.source.len() + FILL_BYTES);
+    info.name.len() + info.description.len() + VOLUME_BYTES + fill + labels.sum::<usize>()
 }
 
 pub(super) fn order(order: i32) -> Result<VolumeOrder, InvalidArgument> {

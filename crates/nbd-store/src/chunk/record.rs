@@ -29,6 +29,8 @@
 //! tag 7, after a rename or undelete: | id of the name u64 |
 //! tag 8, while one of them waits for its redirect: | id of the new name u64 | new name |
 //! tag 9, if the volume was deleted: | kept until, ms u64 |
+//! tag 10, if the volume is a standby or unfinished: | fill |
+//! tag 11, after the end of a fill: | its writer ID u128 |
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52
@@ -50,7 +52,7 @@ use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_model::outcome::shared_labels;
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
-    ChunkIndex, KnownRollback, LogIndex, ReplicaId, Schedule, SessionId, Term, VolumeId,
+    ChunkIndex, Fill, KnownRollback, LogIndex, ReplicaId, Schedule, SessionId, Term, VolumeId,
     VolumeInfo, VolumeLimits, WriteRight, WriterId,
 };
 
@@ -68,6 +70,8 @@ const TAG_LIMITS: u8 = 6;
 const TAG_NAME_ID: u8 = 7;
 const TAG_WANTED: u8 = 8;
 const TAG_KEPT: u8 = 9;
+const TAG_FILL: u8 = 10;
+const TAG_LAST_FILLER: u8 = 11;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     let mut crc = Crc32c::new();
@@ -171,14 +175,14 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     let VolumeInfo { created_ms, modified_ms, key, fingerprint, labels, .. } = info;
     let has_numbers = (*created_ms, *modified_ms, *key, *fingerprint) != (0, 0, 0, 0);
     let has_right = info.right != WriteRight::NONE;
-    let naming = encode_naming(info);
+    let later = [encode_naming(info), encode_fill(info)].concat();
     if has_numbers
         || !labels.is_empty()
         || has_right
         || !info.schedule.is_none()
         || info.has_inherited
         || info.limits != VolumeLimits::NONE
-        || !naming.is_empty()
+        || !later.is_empty()
     {
         out.extend(created_ms.to_le_bytes());
         out.extend(modified_ms.to_le_bytes());
@@ -206,7 +210,7 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     if info.limits != VolumeLimits::NONE {
         put_field(&mut out, TAG_LIMITS, &info.limits.to_bytes());
     }
-    out.extend(naming);
+    out.extend(later);
     out
 }
 
@@ -237,6 +241,28 @@ fn decode_naming(rest: &mut Input<'_>, info: &mut VolumeInfo) -> Option<()> {
     }
     if let Some(value) = take_field(rest, TAG_KEPT) {
         info.kept_until_ms = number(value)?;
+    }
+    Some(())
+}
+
+fn encode_fill(info: &VolumeInfo) -> Vec<u8> {
+    let mut out = Vec::new();
+    if let Some(fill) = &info.fill {
+        put_field(&mut out, TAG_FILL, &fill.to_bytes());
+    }
+    if info.last_filler.is_some() {
+        put_field(&mut out, TAG_LAST_FILLER, &WriterId::bits(info.last_filler).to_le_bytes());
+    }
+    out
+}
+
+/// Reads the fields about the volume's fills into `info`. Returns `None` if they are malformed.
+fn decode_fill(rest: &mut Input<'_>, info: &mut VolumeInfo) -> Option<()> {
+    if let Some(mut value) = take_field(rest, TAG_FILL).map(Input) {
+        info.fill = Some(Fill::take(&mut value).filter(|_| value.0.is_empty())?.into());
+    }
+    if let Some(value) = take_field(rest, TAG_LAST_FILLER) {
+        info.last_filler = WriterId::new(u128::from_le_bytes(value.try_into().ok()?));
     }
     Some(())
 }
@@ -318,6 +344,7 @@ pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
         info.limits = VolumeLimits::from_bytes(limits)?;
     }
     decode_naming(&mut rest, &mut info)?;
+    decode_fill(&mut rest, &mut info)?;
     rest.0.is_empty().then_some(info)
 }
 

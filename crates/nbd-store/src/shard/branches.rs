@@ -35,9 +35,10 @@ impl ShardState {
         body: CreateVolumeBody<'_>,
     ) -> Outcome {
         // A retry must find its clone, even if the source is gone.
-        let size = match self.metadata.check_source(source) {
-            Ok(size) => size,
-            Err(_) if self.metadata.volumes.by_name(body.name).is_some() => 0,
+        let whole = self.metadata.whole_content(source);
+        let (source, size) = match whole.and_then(|id| Ok((id, self.metadata.check_source(id)?))) {
+            Ok(found) => found,
+            Err(_) if self.metadata.volumes.by_name(body.name).is_some() => (source, 0),
             Err(rejection) => return Outcome::Rejected(rejection),
         };
         let clone = match self.metadata.create_volume(self.shard, size, body, needs_redirect) {
@@ -80,6 +81,8 @@ impl ShardState {
             }
             // The last writer has cached the old content, so it must not resume.
             volume.right = WriteRight::NONE;
+            // The content is whole again. This promotes a standby.
+            volume.fill = None;
         });
         // The snapshot of this entry must precede the end of the branch.
         self.retire_branch(&old, index.next());
@@ -227,7 +230,7 @@ impl Metadata {
         let snapshot = self.snapshots.get(snapshot).filter(|snapshot| snapshot.volume == id);
         let snapshot = snapshot.ok_or_else(|| rejected(Rejection::UnknownVolume))?;
         let has_sessions = self.sessions.of_volume(id, SessionId::NONE).next().is_some();
-        if (has_sessions || self.refuses_others(volume.right)) && !force {
+        if (has_sessions || self.refuses_others(volume)) && !force {
             return Err(rejected(Rejection::Attached));
         }
         if let Some(existing) = keep_as.and_then(|name| self.snapshots.by_name(id, name)) {

@@ -188,7 +188,7 @@ impl Metadata {
 
     /// A device reconnects by the name, also while it has no session.
     fn is_in_use(&self, id: VolumeId) -> bool {
-        self.has_clients(id) || self.volumes.get(id).is_some_and(|it| self.refuses_others(it.right))
+        self.has_clients(id) || self.volumes.get(id).is_some_and(|it| self.refuses_others(it))
     }
 
     /// Ends the sessions of a volume and its snapshots, and counts them.

@@ -206,6 +206,13 @@ impl ShardState {
             Command::CreateVolume { size, body } => {
                 metadata.create_volume(self.shard, size, body, false)
             }
+            Command::CreateFilledVolume { size, body, fill } => {
+                self.create_filled(size, body, fill)
+            }
+            Command::BeginFill(begin) => {
+                self.begin_fill(index, &begin).unwrap_or_else(Outcome::Rejected)
+            }
+            Command::EndFill(end) => self.end_fill(index, &end).unwrap_or_else(Outcome::Rejected),
             Command::UpdateVolume { volume, now_ms, body } => {
                 metadata.update_volume(volume, now_ms, body)
             }

@@ -98,6 +98,9 @@ impl ShardState {
         if let Some(info) = body.volumes.iter().find_map(|id| snapshots.by_name(*id, body.name)) {
             return Err(Box::new(Outcome::SnapshotExists(Box::new(info.clone()))));
         }
+        if volumes.iter().any(VolumeInfo::is_unfinished) {
+            return Err(rejected(Rejection::Unfinished));
+        }
         metadata.check_limits(&body.volumes, 0).map_err(rejected)?;
         Ok(volumes)
     }
@@ -114,6 +117,9 @@ impl ShardState {
         };
         if !when_unused && !self.metadata.clones_of(snapshot).is_empty() {
             return Outcome::Rejected(Rejection::HasClones);
+        }
+        if let Err(rejection) = self.metadata.give_up_snapshot(snapshot.volume, id, force) {
+            return Outcome::Rejected(rejection);
         }
         let is_attached = self.metadata.sessions.of_volume(id, SessionId::NONE).next().is_some();
         if is_attached && !force {

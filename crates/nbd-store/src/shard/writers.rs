@@ -1,7 +1,8 @@
 //! Decides who may write to a volume, from the log alone.
 //!
-//! A volume has either shared writers or one single writer. Readers are always admitted. The
-//! volume's [`WriteRight`] outlives the single writer's session:
+//! A volume has either shared writers or one single writer. Readers are admitted beside both. A
+//! [fill](super::fills) admits only its own writer. The volume's [`WriteRight`] outlives the single
+//! writer's session:
 //!
 //! ```text
 //!               OpenWriter           HoldRight(false)           any other writer opens
@@ -15,7 +16,8 @@
 //! only decide when a leader proposes `HoldRight`.
 
 use nbd_model::{
-    Access, Epoch, Outcome, Owner, Rejection, SessionId, VolumeId, WriteRight, WriterClaim,
+    Access, Epoch, Outcome, Owner, Rejection, SessionId, VolumeId, VolumeInfo, WriteRight,
+    WriterClaim,
 };
 use nbd_planted::{Fault, is_planted};
 
@@ -26,13 +28,17 @@ use crate::tables::session::Session;
 impl Metadata {
     /// Opens the new session of a shared writer.
     pub(super) fn open_shared(&mut self, id: SessionId, session: Session) -> Outcome {
-        let right = match self.check_new_session(id, session.volume) {
-            Ok(right) => right,
+        let volume = match self.check_new_session(id, session.volume) {
+            Ok(volume) => volume,
             Err(rejection) => return Outcome::Rejected(rejection),
         };
-        if self.refuses_others(right) && !is_planted(Fault::FrontEndDecides) {
+        if let Some(fill) = &volume.fill {
+            return Outcome::Rejected(fill.refusal());
+        }
+        if self.refuses_others(volume) && !is_planted(Fault::FrontEndDecides) {
             return Outcome::Rejected(Rejection::Attached);
         }
+        let right = volume.right;
         self.set_right(session.volume, WriteRight { writer: None, is_held: false, ..right });
         self.open_instead_of(right.session, id, session)
     }
@@ -42,9 +48,12 @@ impl Metadata {
         if let Some(outcome) = self.repeated_open(id, &session) {
             return outcome;
         }
-        // A snapshot admits readers under the same conditions as its volume.
-        let volume = self.snapshots.get(volume).map_or(volume, |snapshot| snapshot.volume);
-        match self.check_new_session(id, volume) {
+        // A snapshot admits readers under the same conditions as its volume, but has no fill.
+        let owner = self.snapshots.get(volume).map_or(volume, |snapshot| snapshot.volume);
+        match self.check_new_session(id, owner) {
+            Ok(VolumeInfo { fill: Some(fill), .. }) if owner == volume => {
+                Outcome::Rejected(fill.refusal())
+            }
             Ok(_) => self.open_instead_of(SessionId::NONE, id, session),
             Err(rejection) => Outcome::Rejected(rejection),
         }
@@ -56,8 +65,8 @@ impl Metadata {
         if let Some(outcome) = self.repeated_open(id, &session) {
             return outcome;
         }
-        let right = self.check_new_session(id, volume);
-        if let Err(rejection) = right.and_then(|right| self.check_claim(claim, right)) {
+        let found = self.check_new_session(id, volume);
+        if let Err(rejection) = found.and_then(|volume| self.check_claim(claim, volume)) {
             return Outcome::Rejected(rejection);
         }
         self.set_right(volume, WriteRight { session: id, writer, is_held: true });
@@ -90,8 +99,8 @@ impl Metadata {
         })
     }
 
-    /// Checks what all new sessions need, and returns the volume's right.
-    fn check_new_session(&self, id: SessionId, volume: VolumeId) -> Result<WriteRight, Rejection> {
+    /// Checks what all new sessions need, and returns the volume.
+    fn check_new_session(&self, id: SessionId, volume: VolumeId) -> Result<&VolumeInfo, Rejection> {
         if id == SessionId::NONE {
             return Err(Rejection::BadCommand);
         }
@@ -102,17 +111,23 @@ impl Metadata {
         if self.sessions.is_full() {
             return Err(Rejection::LimitReached);
         }
-        Ok(volume.right)
+        Ok(volume)
     }
 
-    fn check_claim(&self, claim: &WriterClaim, right: WriteRight) -> Result<(), Rejection> {
+    fn check_claim(&self, claim: &WriterClaim, volume: &VolumeInfo) -> Result<(), Rejection> {
         if is_planted(Fault::FrontEndDecides) {
             return Ok(());
         }
+        let right = volume.right;
         let is_last_writer = claim.writer.is_some() && claim.writer == right.writer;
         if claim.resumes && !is_last_writer {
             Err(Rejection::RightLost)
-        } else if !is_last_writer && self.refuses_others(right) {
+        } else if let Some(fill) = &volume.fill
+            && !is_last_writer
+            && !claim.is_of_fence()
+        {
+            Err(fill.refusal())
+        } else if !is_last_writer && self.refuses_others(volume) {
             Err(Rejection::Attached)
         } else if self.has_shared_writers(claim.volume) {
             Err(Rejection::SharedWriters)
@@ -124,9 +139,11 @@ impl Metadata {
         }
     }
 
-    /// Only a writer with an ID can come back, so only its right outlasts the session.
-    pub(super) fn refuses_others(&self, right: WriteRight) -> bool {
-        right.is_held && (right.writer.is_some() || self.sessions.get(right.session).is_some())
+    /// Only a writer with an ID can come back, so only its right outlasts the session. A fill
+    /// needs no such protection, and a killed copy must not delay a deletion or a rollback.
+    pub(super) fn refuses_others(&self, VolumeInfo { right, fill, .. }: &VolumeInfo) -> bool {
+        let outlasts_session = right.writer.is_some() && fill.is_none();
+        right.is_held && (outlasts_session || self.sessions.get(right.session).is_some())
     }
 
     fn has_shared_writers(&self, volume: VolumeId) -> bool {
@@ -154,14 +171,14 @@ impl ShardReader {
     #[must_use]
     pub fn held_right(&self, volume: VolumeId) -> Option<WriteRight> {
         let metadata = &self.shard.state.read().metadata;
-        Some(metadata.volumes.get(volume)?.right).filter(|right| metadata.refuses_others(*right))
+        metadata.volumes.get(volume).filter(|it| metadata.refuses_others(it)).map(|it| it.right)
     }
 
     /// Each volume whose right keeps other writers out, and the last session that got the right.
     #[must_use]
     pub fn held_rights(&self) -> Vec<(VolumeId, SessionId)> {
         let metadata = &self.shard.state.read().metadata;
-        let held = metadata.volumes.held().filter(|volume| metadata.refuses_others(volume.right));
+        let held = metadata.volumes.held().filter(|volume| metadata.refuses_others(volume));
         held.map(|volume| (volume.id, volume.right.session)).collect()
     }
 }

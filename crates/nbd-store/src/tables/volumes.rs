@@ -30,10 +30,12 @@ pub(crate) struct Volumes {
     by_key: HashMap<u128, VolumeId>,
     /// The volumes whose right to write is held.
     held: BTreeSet<VolumeId>,
-    /// Only the volumes that have a schedule.
+    /// Only the volumes that have a schedule. That of an unfinished volume is paused.
     schedules: BTreeMap<VolumeId, Schedule>,
     /// The volumes that have a backup or a standby copy.
     copied: BTreeSet<VolumeId>,
+    /// The standbys and the unfinished volumes.
+    filled: BTreeSet<VolumeId>,
     origins: Origins,
     /// The total size of all volumes.
     provisioned_bytes: u64,
@@ -69,7 +71,8 @@ impl Origins {
 }
 
 fn is_copied(info: &VolumeInfo) -> bool {
-    info.labels.keys().any(|name| name.starts_with(LAST_COPY_PREFIX))
+    info.fill.as_ref().is_some_and(|fill| fill.is_standby())
+        || info.labels.keys().any(|name| name.starts_with(LAST_COPY_PREFIX))
 }
 
 impl Volumes {
@@ -156,6 +159,11 @@ impl Volumes {
         &self.copied
     }
 
+    /// The standbys and the unfinished volumes.
+    pub(crate) fn filled(&self) -> impl Iterator<Item = &VolumeInfo> {
+        self.filled.iter().filter_map(|id| self.get(*id))
+    }
+
     /// The schedules of the volumes created after `after`, oldest first.
     pub(crate) fn schedules_after(
         &self,
@@ -198,7 +206,9 @@ impl Volumes {
             self.by_name.insert(Arc::clone(&info.name), info.id);
             self.at_names += usize::from(info.name.contains('@'));
             self.copied.extend(is_copied(&info).then_some(info.id));
-            self.schedules.extend((!info.schedule.is_none()).then_some((info.id, info.schedule)));
+            self.filled.extend(info.fill.is_some().then_some(info.id));
+            let is_scheduled = !info.schedule.is_none() && !info.is_unfinished();
+            self.schedules.extend(is_scheduled.then_some((info.id, info.schedule)));
         }
         self.by_wanted.extend(info.wanted.clone().map(|(name, _)| (name, info.id)));
         self.by_key.extend((info.key != 0).then_some((info.key, info.id)));
@@ -235,6 +245,7 @@ impl Volumes {
             self.by_name.remove(&info.name);
             self.at_names -= usize::from(info.name.contains('@'));
             self.copied.remove(&id);
+            self.filled.remove(&id);
             self.schedules.remove(&id);
         }
         info.wanted.as_ref().inspect(|(name, _)| _ = self.by_wanted.remove(name));

@@ -1,7 +1,10 @@
-//! The ages of backups and standby copies, and the warnings for old ones.
+//! The ages of backups and standby copies, and the warnings for old and incomplete ones.
 
+use std::collections::BTreeMap;
+
+use nbd_api::command::Command;
 use nbd_api::time::from_millis;
-use nbd_api::{CopyAges, CopyKind, HealthWarning, LastCopy};
+use nbd_api::{CopyAges, CopyKind, FillKind, HealthWarning, LastCopy};
 
 use super::{Overview, warning};
 
@@ -47,4 +50,36 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         Some(warning(&format!("{command}_overdue"), None, message, advice))
     };
     overview.copies().into_iter().filter_map(describe).collect()
+}
+
+/// Names the volumes that clients cannot attach, and the standbys that protect nothing.
+pub(super) fn incomplete(overview: &Overview) -> Vec<HealthWarning> {
+    let mut by_kind = BTreeMap::new();
+    for report in overview.answering().flat_map(|(_, reply)| &reply.incomplete) {
+        by_kind.entry(report.kind).or_insert((&report.first, 0)).1 += report.count;
+    }
+    let describe = |(kind, (first, count)): (i32, (&String, u32))| {
+        let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+        let (kind, message, advice) = match FillKind::from_number(kind)? {
+            FillKind::Standby => (
+                "standby_incomplete",
+                format!("no complete round can be promoted for the standby {first:?}{others}"),
+                "let `nbdctl mirror` finish a round".to_owned(),
+            ),
+            kind => (
+                "volume_unfinished",
+                format!(
+                    "the {} into volume {first:?}{others} has not finished, so clients must wait",
+                    kind.as_str()
+                ),
+                format!(
+                    "if the command no longer runs, repeat it. To give it up, roll the volume back, \
+                     delete it, or run `{}`",
+                    Command::new("volume release", &[first]).line(None)
+                ),
+            ),
+        };
+        Some(warning(kind, None, message, advice))
+    };
+    by_kind.into_iter().filter_map(describe).collect()
 }

@@ -12,6 +12,7 @@ pub(super) fn volume_to_wire(volume: &VolumeInfo) -> v1::VolumeDescription {
         size: volume.size,
         description: volume.description.to_string(),
         rules: rules.collect(),
+        fill: volume.fill.as_ref().map(|fill| fill.to_bytes()).unwrap_or_default().into(),
     }
 }
 
@@ -41,6 +42,8 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         Rejection::SharedWriters => v1::CommandRejection::SharedWriters,
         Rejection::RightLost => v1::CommandRejection::RightLost,
         Rejection::RightChanged => v1::CommandRejection::RightChanged,
+        Rejection::Standby => v1::CommandRejection::Standby,
+        Rejection::Unfinished => v1::CommandRejection::Unfinished,
         Rejection::Redirected => v1::CommandRejection::Redirected,
     }
 }

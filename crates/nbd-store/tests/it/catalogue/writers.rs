@@ -1,5 +1,7 @@
 //! Readers, shared writers and single writers of one volume.
 
+mod fills;
+
 use nbd_log::io::MemoryDisk;
 use nbd_model::Outcome::{Done, SessionOpened, SessionReplaced};
 use nbd_model::{
