@@ -11,7 +11,7 @@ mod source;
 
 use std::path::Path;
 
-use nbd_api::{Snapshot, Volume};
+use nbd_api::{FillKind, Snapshot, Volume};
 use nbd_api_client::requests;
 use nbd_backup::{BackupReport, PruneOptions, Repository};
 use nbd_model::is_snapshot_name;
@@ -24,7 +24,7 @@ pub use super::manifest::SavedVolume;
 use super::outcome::{FailedVolumes, Outcome};
 use super::progress::{Call, Progress};
 use super::restore::UNFINISHED;
-use crate::{human, standby};
+use crate::{fill, human, standby};
 
 /// During a round, a standby mixes old and new data.
 const IS_STANDBY: &str = "it is a standby, so back up its source";
@@ -125,14 +125,17 @@ async fn named(name: &str, cluster: &ManagedCluster) -> Result<Selected, Failure
 
 /// Why the present content of a volume must not count as its backup.
 fn why_unfit(volume: &Volume) -> Option<&'static str> {
+    let filler = fill::unfinished_by(volume);
     if standby::source_of(volume).is_some() {
         Some(IS_STANDBY)
     } else if volume.is_deleted_claim() {
         Some("it was deleted, and only stays for its snapshots")
-    } else if volume.description.starts_with(clone::UNFINISHED) {
+    } else if filler == Some(FillKind::Copy) || volume.description.starts_with(clone::UNFINISHED) {
         Some("it is an unfinished copy")
+    } else if filler == Some(FillKind::Restore) || volume.description.starts_with(UNFINISHED) {
+        Some("its restore is unfinished")
     } else {
-        volume.description.starts_with(UNFINISHED).then_some("its restore is unfinished")
+        filler.map(|_| "its import is unfinished")
     }
 }
 

@@ -1,28 +1,35 @@
 //! Copies a snapshot into a new volume that shares no data with it.
 //!
-//! The new volume's description names the snapshot until the data is complete. A repeated command
-//! thus finds its own unfinished volume from any machine, and never mixes two snapshots.
+//! The new volume's fill names the snapshot until the data is complete. A repeated command thus
+//! finds its own unfinished volume from any machine, and never mixes two snapshots. Below format
+//! level 7, the description names it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_api::command::Command;
-use nbd_api::{CreateVolume, Labels, Snapshot, UpdateVolume, Volume, VolumeSettings};
+use nbd_api::{
+    BeginFill, CreateVolume, FillKind, Labels, Snapshot, UpdateVolume, Volume, VolumeSettings,
+};
 use nbd_api_client::{Reply, requests};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::difference::{Comparison, Ranges};
 use super::endpoint::Endpoint;
+use super::engine::{self, CopyState};
 use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, NotFound};
+use super::fill::{self, Rival};
 use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
 use super::progress::Call;
 use super::remote::Remote;
+use super::writer::{self, Writer};
 use super::{claim, import, verify};
 use crate::human;
 use crate::volume_ref::VolumeRef;
 
-/// Starts the description of the new volume. The snapshot's id follows.
+/// Starts the description of a new volume that has no fill. The snapshot's id follows.
 pub(super) const UNFINISHED: &str = "Do not use: nbdctl volume clone is still copying ";
 
 /// An attached snapshot.
@@ -46,10 +53,15 @@ pub fn run<'a>(
     cluster.progress.call(async move { CopiedClone { cluster, source, request }.run().await })
 }
 
+fn is_unfinished(volume: &Volume) -> bool {
+    fill::unfinished_by(volume) == Some(FillKind::Copy)
+        || volume.description.starts_with(UNFINISHED)
+}
+
 impl CopiedClone<'_> {
     async fn run(&self) -> Result<Reply<Volume>, Failure> {
         let begun = self.cluster.details(&self.request.name).await?.map(|details| details.volume);
-        if begun.as_ref().is_some_and(|volume| !volume.description.starts_with(UNFINISHED)) {
+        if begun.as_ref().is_some_and(|volume| !is_unfinished(volume)) {
             // A run may have died between its last two steps.
             if let Ok(Some(left)) = self.earlier_snapshot().await {
                 self.cluster.discard(&left, false).await;
@@ -99,18 +111,21 @@ impl CopiedClone<'_> {
     /// Whether a repeated command may still need the temporary snapshot.
     async fn may_be_unfinished(&self) -> bool {
         let Ok(found) = self.cluster.details(&self.request.name).await else { return true };
-        found.is_some_and(|details| details.volume.description.starts_with(UNFINISHED))
+        found.is_some_and(|details| is_unfinished(&details.volume))
     }
 
     async fn copy(&self, export: &str, begun: Option<Volume>) -> Result<Reply<Volume>, Failure> {
         let original = self.attach(export).await?;
+        if let Some(writer) = self.hold(&original, begun.as_ref()).await? {
+            return self.write(&original, &writer, begun.is_some()).await;
+        }
         let description = format!("{UNFINISHED}{}", original.known.id());
         let volume = match begun {
             None => {
                 let volume = self.create(original.content.size(), description).await?;
                 // Attaching proves that the NBD server belongs to the same cluster.
                 drop(self.cluster.attach(&volume).await?);
-                self.fill(&original, &volume, false).await?;
+                self.import(&original, &volume, false).await?;
                 volume
             }
             Some(volume) if volume.description == description => {
@@ -120,6 +135,58 @@ impl CopiedClone<'_> {
             Some(_) => return Err(self.cannot_continue("from another snapshot")),
         };
         self.finish(volume).await
+    }
+
+    /// Creates the volume with a fill, or continues its fill. Returns `None` if it can have none.
+    async fn hold(
+        &self,
+        original: &Original,
+        begun: Option<&Volume>,
+    ) -> Result<Option<Writer<'_>>, Failure> {
+        let (cluster, id, source) = (self.cluster, writer::new_id(), original.known.id());
+        let begin = BeginFill::new(FillKind::Copy, &id, source);
+        match begun {
+            Some(volume) if fill::is_begun(volume, FillKind::Copy, source) => {
+                cluster.fill(volume, begin, Rival::Yield).await
+            }
+            Some(_) => Ok(None),
+            None => {
+                let CreateVolume { name, description, labels, .. } = self.request.clone();
+                let (size, description) = (Some(original.content.size()), Some(description));
+                let begin = BeginFill { size, description, labels, ..begin };
+                match cluster.create_filled(&name, &begin, None).await? {
+                    Some(volume) => cluster.attach_filler(volume, &id).await.map(Some),
+                    None => Ok(None),
+                }
+            }
+        }
+    }
+
+    /// Completes a volume with a fill. Only a resumed copy compares before it writes.
+    async fn write(
+        &self,
+        Original { content, .. }: &Original,
+        writer: &Writer<'_>,
+        resumes: bool,
+    ) -> Result<Reply<Volume>, Failure> {
+        let (ManagedCluster { progress, options, .. }, target) = (self.cluster, &writer.endpoint);
+        let started_at = Instant::now();
+        progress.next_copy();
+        if resumes {
+            let copy_state = Arc::new(CopyState::new(target.clone(), Arc::clone(progress), false));
+            Comparison::new(&copy_state, content).correct(&Ranges::up_to(target.size())).await?;
+        } else {
+            engine::copy_all(content, target, progress).await?;
+        }
+        if options.verify {
+            verify::require_equal(content, target, progress).await?;
+        }
+        self.finish(writer.confirm().await?.volume).await?;
+        let finished = writer.end_fill(None).await?;
+        let [from, to] = [self.source, &self.request.name].map(human::name);
+        let done = format!("imported {from} into {to}");
+        progress.info(&progress.summary(&done, content.size(), 0, started_at));
+        Ok(finished)
     }
 
     async fn attach(&self, export: &str) -> Result<Original, Failure> {
@@ -146,11 +213,11 @@ impl CopiedClone<'_> {
             return Err(self.cannot_continue("and was resized since"));
         }
         if claim::is_present(&content).await? {
-            self.fill(original, volume, true).await
+            self.import(original, volume, true).await
         } else if verify::is_equal(&original.content, &content, &self.cluster.progress).await? {
             Ok(())
         } else if verify::is_zero(&content, 0, content.size()).await? {
-            self.fill(original, volume, false).await
+            self.import(original, volume, false).await
         } else {
             Err(self.cannot_continue("and another client has written to it"))
         }
@@ -170,7 +237,7 @@ impl CopiedClone<'_> {
         Ok(())
     }
 
-    async fn fill(
+    async fn import(
         &self,
         Original { known, content }: &Original,
         volume: &Volume,

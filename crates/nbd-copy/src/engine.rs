@@ -396,6 +396,18 @@ impl RangeCopy {
     }
 }
 
+/// Copies all of `source` to `target`, without a journal.
+pub(super) async fn copy_all(
+    source: &Endpoint,
+    target: &Endpoint,
+    progress: &Arc<Progress>,
+) -> Result<()> {
+    let mut copy = RangeCopy::new(target.clone(), Arc::clone(progress));
+    progress.begin(target.size(), 0);
+    copy.add(Planner::new(source.clone(), 0, target.size())).await?;
+    copy.finish().await
+}
+
 /// Saves the journal in the background.
 struct JournalWriter<'a> {
     copy_state: &'a Arc<CopyState>,

@@ -78,6 +78,9 @@ impl Source {
                     return Err(failure);
                 }
             };
+            if let Some(known) = &known {
+                known.require_finished()?;
+            }
             let id = known.as_ref().map(|known| known.id().to_owned());
             let config = cluster.options.remote_config(volume, known).prefer_read_only().await;
             let remote = Arc::new(Remote::open(config, Arc::clone(&cluster.progress)).await?);

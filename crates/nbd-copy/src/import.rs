@@ -1,4 +1,6 @@
-//! Copies an image into a volume.
+//! Copies an image into a volume. `target` creates or attaches that volume.
+
+mod target;
 
 use std::io::Cursor;
 use std::path::{Path, PathBuf};
@@ -6,15 +8,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
-use nbd_api::CreateVolume;
 use nbd_proto::ExportName;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::task::spawn_blocking;
-use xxhash_rust::xxh3::xxh3_128;
 
+use self::target::{Image, Target};
 use super::backup_image::BackupImage;
+use super::claim::Claim;
+use super::difference::{Comparison, Ranges};
 use super::endpoint::Endpoint;
-use super::engine::{self, CopyState};
 use super::failure::Failure;
 use super::failure::FailureKind::Conflict;
 use super::file::{Identity, LocalFile};
@@ -24,9 +26,8 @@ use super::journal::{CopyParameters, Journal, JournalRecord};
 use super::managed::{ManagedCluster, MissingVolume};
 use super::progress::{Call, Progress};
 use super::qemu::{self, Launcher, QemuNbd};
-use super::remote::Remote;
 use super::resume::{self, ImportStart};
-use super::{CopyOptions, RAW, claim, find_image, hints, shown_name, stream, verify};
+use super::{RAW, engine, find_image, hints, shown_name, stream, verify};
 use crate::human;
 use crate::volume_ref::{self, SnapshotQuery, VolumeRef};
 
@@ -47,6 +48,8 @@ pub struct Options {
     pub size: Option<u64>,
     /// Overwrite existing data in the volume.
     pub overwrite: bool,
+    /// Let clients attach during the import, and do not refuse those that are attached.
+    pub allow_clients: bool,
     /// The user's command. The error for a packed image shows how to change it.
     pub command_line: Vec<String>,
     pub launcher: Launcher,
@@ -81,7 +84,7 @@ impl Options {
         self.find_image && self.file.is_dir()
     }
 
-    /// The options for a raw import into an existing volume.
+    /// The options for a raw import into an existing volume, in a cluster that has no fills.
     pub(super) fn raw(file: PathBuf, volume: ExportName, overwrite: bool) -> Self {
         let format = Some(RAW.to_owned());
         Self {
@@ -93,6 +96,7 @@ impl Options {
             create: false,
             size: None,
             overwrite,
+            allow_clients: true,
             command_line: Vec::new(),
             launcher: qemu::DIRECTLY,
         }
@@ -164,72 +168,82 @@ pub(super) async fn write(
     let (server, name) = (common.nbd.to_string(), volume.as_str());
     let journal =
         Journal::of_import(common.state_directory.clone(), &origin, &server, name, progress)?;
-    let known = match options.create {
-        true => Some(create(options, source.size(), cluster, identity).await?),
-        false => known,
-    };
-    let volume_id = known.as_ref().map(|known| known.id().to_owned());
-    let target = target(options, source.size(), known, cluster).await?;
-
+    let record = journal.load()?;
+    let previous = record.as_ref().and_then(|record| record.claim.clone());
+    let image = Image { size: source.size(), identity, previous };
+    let target = Target::open(options, image, known, cluster).await?;
     let subject = CopyParameters {
         what: "import".to_owned(),
         file: identity.cloned(),
         format,
         server,
         volume: name.to_owned(),
-        volume_size: target.size(),
+        volume_size: target.endpoint.size(),
     };
-    let id = volume_id.as_deref();
-    let record = journal.load()?;
-    let previous = record.as_ref().and_then(|record| record.claim.clone());
-    let start = resume::start(common.restart, record, &subject, id, &source, &target).await?;
-    let (mut record, resumes, is_ours) = match start {
-        ImportStart::Resume(record) => {
-            let done = human::amount(record.done);
-            progress.info(&format!("resuming the interrupted import at {done}"));
-            (*record, true, true)
-        }
-        ImportStart::Restart { why, ours } => {
-            if let Some(why) = why {
-                progress.info(&format!("starting over: {why}"));
+    let begun = async {
+        let (id, is_continued) = (target.volume_id.as_deref(), target.is_continued());
+        let (volume, restart) = (&target.endpoint, common.restart);
+        let start = resume::start(restart, record, &subject, (id, is_continued), &source, volume);
+        let (mut record, resumes, is_ours) = match start.await? {
+            ImportStart::Resume(record) => {
+                let done = human::amount(record.done);
+                progress.info(&format!("resuming the interrupted import at {done}"));
+                (*record, true, true)
             }
-            (JournalRecord::new(subject, id), false, ours)
-        }
+            ImportStart::Restart { why, ours } => {
+                if let Some(why) = why {
+                    progress.info(&format!("starting over: {why}"));
+                }
+                (JournalRecord::new(subject, id), false, ours)
+            }
+        };
+        let claim = target.claim(is_ours || options.overwrite).await?;
+        // Save the token before writing data, so that a later run recognises the data as its own.
+        record.claim = Some(target.token.clone());
+        journal.store(&record)?;
+        anyhow::Ok((record, resumes, claim))
     };
-    let (token, may_overwrite) = (claim::new_token(), is_ours || options.overwrite);
-    let name = &shown_name(volume);
-    let claim = resume::claim(&target, name, &token, previous.as_deref(), may_overwrite).await?;
-    // Save the token before writing data, so that a later run recognises the data as its own.
-    record.claim = Some(token);
-    journal.store(&record)?;
+    let (record, resumes, claim) = target.before_copy(begun.await).await?;
     let from = record.done;
-    let (copy_state, journal) = (copy_state(target, cluster)?, Arc::new(journal));
-    let copied = claim.during(async {
+    let (copy_state, journal) = (target.copy_state()?, Arc::new(journal));
+    let copy = async {
         if resumes {
-            let recopied = verify::recopy_changed(&copy_state, &source, from).await?;
+            let comparison = Comparison::new(&copy_state, &source);
+            let recopied = comparison.correct(&Ranges::up_to(from)).await?.bytes();
             if recopied > 0 {
                 let recopied = human::amount(recopied);
                 progress.info(&format!("recopied {recopied} that had changed in the volume"));
             }
         }
         engine::run(&copy_state, &source, &journal, record).await
-    });
-    copied.await?;
-    copy_state.write_end().await?;
-    if let Some((file, identity)) = &file
-        && Identity::of(file)? != *identity
-    {
-        bail!("{title} was modified during the import; repeat the command");
-    }
-    if common.verify {
-        progress.info("verifying");
-        verify::run(&copy_state, Some(&source)).await?;
-    }
-    confirm(&copy_state.target).await?;
+    };
+    let copied = async {
+        during(claim.as_ref(), copy).await?;
+        copy_state.write_end().await?;
+        if let Some((file, identity)) = &file
+            && Identity::of(file)? != *identity
+        {
+            bail!("{title} was modified during the import; repeat the command");
+        }
+        if common.verify {
+            progress.info("verifying");
+            verify::run(&copy_state, Some(&source)).await?;
+        }
+        Ok(())
+    };
+    target.finish(copied.await).await?;
     finish(journal)?;
     let done = format!("imported {title} into {}", shown_name(volume));
     progress.info(&progress.summary(&done, source.size(), from, started_at));
     Ok(())
+}
+
+/// Runs `work`, and aborts it if another import takes over the claim.
+async fn during<T>(claim: Option<&Claim>, work: impl Future<Output = Result<T>>) -> Result<T> {
+    match claim {
+        Some(claim) => claim.during(work).await,
+        None => work.await,
+    }
 }
 
 async fn write_stream(
@@ -249,29 +263,23 @@ async fn write_stream(
     if let Some(kind) = format::recognise(&head, &[]).filter(|_| !has_format) {
         return Err(hints::refuse_stream(&options.command_line, kind).into());
     }
-    let known = match options.create {
-        // A stream has no identity, so an existing volume cannot be matched to an earlier run.
-        true => Some(create(options, 0, cluster, None).await?),
-        false => known,
+    let image = Image { size: 0, identity: None, previous: None };
+    let target = Target::open(options, image, known, cluster).await?;
+    let claim = target.before_copy(target.claim(options.overwrite).await).await?;
+    let copy_state = target.copy_state()?;
+    let copied = async {
+        let (input, line) = (Cursor::new(&head).chain(input), &options.command_line);
+        let copy = stream::import(&copy_state, input, name, has_format, line);
+        let size = during(claim.as_ref(), copy).await?;
+        image::warn_if_short("standard input", &head, size, progress);
+        copy_state.write_end().await?;
+        if cluster.options.verify {
+            progress.info("verifying");
+            verify::run(&copy_state, None).await?;
+        }
+        Ok(size)
     };
-    let target = target(options, 0, known, cluster).await?;
-    let claim = resume::claim(&target, name, &claim::new_token(), None, options.overwrite).await?;
-    let copy_state = copy_state(target, cluster)?;
-    let copied = claim.during(stream::import(
-        &copy_state,
-        Cursor::new(&head).chain(input),
-        name,
-        has_format,
-        &options.command_line,
-    ));
-    let size = copied.await?;
-    image::warn_if_short("standard input", &head, size, progress);
-    copy_state.write_end().await?;
-    if cluster.options.verify {
-        progress.info("verifying");
-        verify::run(&copy_state, None).await?;
-    }
-    confirm(&copy_state.target).await?;
+    let size = target.finish(copied.await).await?;
     let done = format!("imported standard input into {}", shown_name(&options.volume));
     progress.info(&progress.summary(&done, size, 0, started_at));
     Ok(())
@@ -324,75 +332,6 @@ async fn open(
     }
     let (server, source) = qemu::open(&chain, true, launcher, Arc::clone(progress)).await?;
     Ok((source, format, Some(server)))
-}
-
-/// Creates the volume. An earlier run may have created it for the same image.
-async fn create(
-    options: &Options,
-    image_size: u64,
-    cluster: &ManagedCluster,
-    image: Option<&Identity>,
-) -> Result<VolumeRef> {
-    let size = options.size.unwrap_or(image_size);
-    if size < image_size {
-        return Err(too_small(options, image_size, size));
-    }
-    // A volume consists of whole sectors and has at least 4 KiB.
-    let size = size.next_multiple_of(512).max(4096);
-    let name = volume_ref::volume_name(&options.volume).to_owned();
-    // The key includes the volume, because one image may be imported into several volumes.
-    let key = image.map(|image| {
-        let input = format!("{image:?}\0{name}\0{size}");
-        format!("nbdctl-import-{:032x}", xxh3_128(input.as_bytes()))
-    });
-    let volume = CreateVolume { size: Some(size), ..CreateVolume::named(name) };
-    let CopyOptions { nbd, retry_for, .. } = &cluster.options;
-    Ok(VolumeRef::create(Arc::clone(&cluster.api), nbd, *retry_for, volume, key).await?)
-}
-
-fn too_small(options: &Options, image_size: u64, size: u64) -> anyhow::Error {
-    let (file, volume) = (&options.file, shown_name(&options.volume));
-    let (image_size, size) = (human::exact_size(image_size), human::exact_size(size));
-    let message = format!(
-        "{} has {image_size}, but volume {volume} has only {size}; use --create without \
-         --size for a new volume that fits",
-        file.display()
-    );
-    Failure::new(Conflict, message).into()
-}
-
-/// Creates the state of the copy. The end of the volume holds the claim, so it is written last.
-fn copy_state(target: Endpoint, cluster: &ManagedCluster) -> Result<Arc<CopyState>> {
-    let end = claim::offset(target.size());
-    let copy_state = CopyState::new(target, Arc::clone(&cluster.progress), cluster.options.verify);
-    Ok(Arc::new(copy_state.hold_back(end)?))
-}
-
-/// Fails if the volume was replaced by another meanwhile.
-async fn confirm(target: &Endpoint) -> Result<()> {
-    match target {
-        Endpoint::Remote(remote) => remote.confirm().await,
-        Endpoint::File(_) | Endpoint::Local(_) | Endpoint::Backup(_) => Ok(()),
-    }
-}
-
-/// Attaches the volume, and checks that it is writable and large enough.
-async fn target(
-    options: &Options,
-    size: u64,
-    known: Option<VolumeRef>,
-    cluster: &ManagedCluster,
-) -> Result<Endpoint> {
-    let (volume, common) = (&options.volume, &cluster.options);
-    let remote =
-        Remote::open(common.remote_config(volume, known), Arc::clone(&cluster.progress)).await?;
-    if remote.is_read_only() {
-        bail!("volume {} is read-only", shown_name(volume));
-    }
-    if size > remote.size() {
-        return Err(too_small(options, size, remote.size()));
-    }
-    Ok(Endpoint::Remote(Arc::new(remote)))
 }
 
 fn finish(journal: Arc<Journal>) -> Result<()> {

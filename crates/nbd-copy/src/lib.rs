@@ -17,12 +17,13 @@
 //! - `managed`: its control API (`api`) and NBD server; `options`: what all copies share.
 //! - `snapshots`: takes, attaches and deletes the snapshots that are copied.
 //! - [`volume_ref`]: checks that a volume exists and has not been replaced.
-//! - [`standby`]: reads the labels of a standby copy.
+//! - `writer`: holds a volume as its single writer; `fill`: keeps clients out until the copy ends.
+//! - [`standby`]: reads the state of a standby copy.
 //!
 //! The engine:
 //! - `engine`: copies pieces concurrently; `stream`: copies from and to pipes.
-//! - `verify`: compares the target with the source.
-//! - `claim`: keeps concurrent imports out of a volume.
+//! - `verify`: compares the target with the source; `difference`: writes only what differs.
+//! - `claim`: keeps concurrent imports out of a volume that has no fill.
 //! - `journal`: saves the progress for the next run; `resume` decides whether an import resumes.
 //! - `progress`: tells the caller how a copy advances; `outcome`: the result for several volumes.
 //! - `failure`: the error of all calls; [`human`] formats sizes and names in messages.
@@ -45,11 +46,13 @@ mod backup_choice;
 mod backup_image;
 mod claim;
 pub mod clone;
+mod difference;
 mod endpoint;
 mod engine;
 pub mod export;
 mod failure;
 mod file;
+mod fill;
 mod find_image;
 pub mod format;
 mod hints;
@@ -75,6 +78,7 @@ pub mod standby;
 mod stream;
 mod verify;
 pub mod volume_ref;
+mod writer;
 
 use nbd_proto::ExportName;
 

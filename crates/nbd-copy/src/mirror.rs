@@ -2,11 +2,11 @@
 //!
 //! - `pair`: finds the source and its standby, and decides whether a round may run.
 //! - `site`: the volume in one of the two clusters.
-//! - `writer`: holds the standby as its single writer.
+//! - `writer`: takes the standby from the previous round.
 //! - `round`: the steps of one round.
 //! - `changes`: copies and compares changed ranges.
 //!
-//! [`crate::standby`] has the labels, which are all the state of a mirror.
+//! [`crate::standby`] reads the fill and the labels, which are all the state of a mirror.
 
 mod changes;
 mod pair;

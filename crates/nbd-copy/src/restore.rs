@@ -2,7 +2,11 @@
 //!
 //! - `saved`: finds the volumes in a repository or a directory of images.
 //! - `volume`: plans and carries out the restore of one volume.
+//! - `refill`: writes what differs into an existing volume.
+//! - `marked`: restores into a cluster below format level 7.
 
+mod marked;
+mod refill;
 mod saved;
 mod volume;
 
@@ -12,14 +16,14 @@ use std::sync::Arc;
 use nbd_backup::{Id, Leases, Repository};
 
 use self::saved::{Image, SavedVolume};
-use self::volume::{Restore, Step};
+use self::volume::{Applied, Restore, Step};
 use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, Other, Unavailable};
 use super::repository::with_leases;
 use super::{BackupChoice, Call, FailedVolumes, ManagedCluster, Outcome, Progress, Zeroed};
 use crate::human;
 
-/// Starts the description of a volume while it is being restored.
+/// Starts the description of a volume while it is being restored without a fill.
 pub(super) const UNFINISHED: &str = "Do not use: nbdctl restore is still writing image ";
 
 /// What to restore.
@@ -38,6 +42,8 @@ pub struct Options {
     pub choice: BackupChoice,
     /// Replace existing volumes that differ from the backup.
     pub overwrite: bool,
+    /// Keep no snapshot of the content that is replaced.
+    pub discard_current: bool,
     /// Keep existing volumes, and restore only the others.
     pub skip_existing: bool,
     /// Accept an unfinished directory of images, which lacks volumes.
@@ -52,6 +58,8 @@ pub struct Report {
     pub id: Option<Id>,
     /// Whether an existing volume has stayed as it was.
     pub is_kept: bool,
+    /// The name of the snapshot that has the replaced content.
+    pub saved_as: Option<String>,
     pub zeroed: Vec<Zeroed>,
 }
 
@@ -66,7 +74,7 @@ pub fn check<'a>(options: &'a Options, progress: &'a Arc<Progress>) -> Call<'a, 
         let (mut done, mut failed) = (Vec::new(), FailedVolumes::default());
         for saved in saved::selected(options, &leases, &mut failed, progress).await? {
             match saved.verify(progress).await {
-                Ok(()) => done.push(report(saved, false, progress)),
+                Ok(()) => done.push(report(saved, Applied::Restored(None), progress)),
                 Err(failure) => failed.add(&saved.name, failure, progress)?,
             }
         }
@@ -101,25 +109,34 @@ async fn restore(
     }
     let mut done = Vec::new();
     for (saved, step) in steps {
-        if let Step::Keep(why) = step {
-            progress.info(&format!("keeping {}, which {why}", human::name(&saved.name)));
-            done.push(report(saved, true, progress));
-        } else if let Err(failure) = restore.apply(&saved, step).await {
-            cluster.add_failure(&mut failed, &saved.name, failure, repository).await?;
-        } else {
-            done.push(report(saved, false, progress));
+        match restore.apply(&saved, step).await {
+            Ok(applied) => done.push(report(saved, applied, progress)),
+            Err(failure) => {
+                cluster.add_failure(&mut failed, &saved.name, failure, repository).await?
+            }
         }
     }
     Ok(Outcome { done, result: failed.check("the restore is unfinished") })
 }
 
-/// Also warns of the damaged ranges of the finished volume.
-fn report(saved: SavedVolume, is_kept: bool, progress: &Progress) -> Report {
+/// Also tells the user of a kept volume, of the replaced content, and of damaged ranges.
+fn report(saved: SavedVolume, applied: Applied, progress: &Progress) -> Report {
+    let (is_kept, saved_as) = match applied {
+        Applied::Restored(saved_as) => (false, saved_as),
+        Applied::Kept(why) => {
+            progress.info(&format!("keeping {}, which {why}", human::name(&saved.name)));
+            (true, None)
+        }
+    };
+    if let Some(name) = &saved_as {
+        let export = human::name(&format!("{}@{name}", saved.name));
+        progress.warn(&format!("the snapshot {export} keeps the previous content"));
+    }
     let (id, zeroed) = match &saved.image {
         Image::File { .. } => (None, Vec::new()),
         Image::Backup(image) => (Some(image.id), image.report_zeroed(progress)),
     };
-    Report { volume: saved.name, id, is_kept, zeroed }
+    Report { volume: saved.name, id, is_kept, saved_as, zeroed }
 }
 
 fn refuse_replacing(steps: &[(SavedVolume, Step)]) -> Result<(), Failure> {

@@ -25,13 +25,14 @@ pub(super) enum ImportStart {
 /// Decides where to start, given the journal's record `previous`.
 ///
 /// An import resumes only in the same volume, and only if no other import has completed there
-/// since. The volume id and the claim prove both. Without them, all samples must match, and the
-/// source's holes must be zero in the volume. Without samples, the import starts over.
+/// since. The volume id proves the first, and the claim or the fill (`is_continued`) the second.
+/// Without them, all samples must match, and the source's holes must be zero in the volume. Without
+/// samples, the import starts over.
 pub(super) async fn start(
     restart: bool,
     previous: Option<JournalRecord>,
     subject: &CopyParameters,
-    volume_id: Option<&str>,
+    (volume_id, is_continued): (Option<&str>, bool),
     source: &Endpoint,
     target: &Endpoint,
 ) -> Result<ImportStart> {
@@ -44,7 +45,9 @@ pub(super) async fn start(
         return over("the volume was replaced or resized since the interrupted run", false);
     }
     let is_claimed = match &record.claim {
-        Some(token) if is_same == Some(true) => claim::is_held_by(target, token).await?,
+        Some(token) if is_same == Some(true) => {
+            is_continued || claim::is_held_by(target, token).await?
+        }
         _ => false,
     };
     if record.samples.is_empty() {
@@ -90,7 +93,11 @@ pub(super) async fn claim(
 }
 
 /// Fails if the volume holds any data except the claim with `token`.
-async fn ensure_empty(target: &Endpoint, volume: &str, token: Option<&str>) -> Result<()> {
+pub(super) async fn ensure_empty(
+    target: &Endpoint,
+    volume: &str,
+    token: Option<&str>,
+) -> Result<()> {
     if matches!(target, Endpoint::Remote(remote) if !remote.has_status()) {
         bail!("cannot check whether volume {volume} holds data; use --overwrite to import anyway");
     }

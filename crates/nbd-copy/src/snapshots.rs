@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use nbd_api::{Changes, CreateSnapshot, Labels, Snapshot, UpdateSnapshot};
+use nbd_api::{ChangedRange, Changes, CreateSnapshot, Labels, Snapshot, UpdateSnapshot};
 use nbd_api_client::requests;
 use nbd_model::snapshot::KEEP_LABEL;
 use nbd_proto::ExportName;
@@ -102,6 +102,21 @@ impl ManagedCluster {
         from: u64,
     ) -> Result<Changes, Failure> {
         self.ask(requests::changes(snapshot, since, from)).await
+    }
+
+    /// All pages of [`Self::changes`].
+    pub(super) async fn all_changes(
+        &self,
+        snapshot: &Snapshot,
+        since: Option<&Snapshot>,
+    ) -> Result<Vec<ChangedRange>, Failure> {
+        let (mut ranges, mut next) = (Vec::new(), Some(0));
+        while let Some(from) = next {
+            let page = self.changes(snapshot, since, from).await?;
+            ranges.extend(page.ranges);
+            next = page.next;
+        }
+        Ok(ranges)
     }
 
     /// The snapshot that the NBD server has under this name.

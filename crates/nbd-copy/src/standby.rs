@@ -1,18 +1,19 @@
-//! The labels through which `nbdctl mirror` and `nbdctl volume promote` work together.
+//! The state through which `nbdctl mirror` and `nbdctl volume promote` work together.
 //!
-//! A change of labels has no condition, and a paused process can send one at any later time. So a
-//! label alone makes no standby: it must also name the volume's branch. A rollback changes the
-//! branch and ends the writer's right in one log entry. That entry is the promotion.
+//! A standby has a fill. Below format level 7, it has only labels. A change of labels has no
+//! condition, and a paused process can send one at any later time. So the label must also name the
+//! volume's branch. A rollback ends the fill, changes the branch and ends the writer's right in one
+//! log entry. That entry is the promotion.
 
+pub(crate) use nbd_api::copies::COMPLETE_LABEL;
 use nbd_api::{
-    LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL, Snapshot, Timestamp, UpdateVolume, Volume,
+    FillKind, LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL, Snapshot, Timestamp, UpdateVolume,
+    Volume,
 };
 
-/// On a standby, while a round is open: the writer IDs that may continue it, separated by spaces.
+/// On a standby without a fill, while a round is open: the writer IDs that may continue it,
+/// separated by spaces.
 pub(crate) const ROUND_LABEL: &str = "cinderblock/mirror-round";
-
-/// On a snapshot that a promotion may use: the time of its content.
-pub(crate) const COMPLETE_LABEL: &str = "cinderblock/mirror-complete";
 
 /// On a complete snapshot: the id of the equal snapshot in the other cluster.
 pub(crate) const ORIGIN_LABEL: &str = "cinderblock/mirror-origin";
@@ -32,6 +33,9 @@ pub(crate) fn label(source: &str, existing: Option<&Volume>) -> String {
 
 /// The identity of the source, if the volume is a standby.
 pub fn source_of(volume: &Volume) -> Option<&str> {
+    if let Some(fill) = &volume.fill {
+        return (fill.kind == FillKind::Standby).then_some(&fill.source);
+    }
     let (source, named) = volume.labels.get(STANDBY_OF_LABEL)?.rsplit_once('/')?;
     let is_current = named == branch(volume) || (named == FIRST_BRANCH && volume.branch.is_none());
     is_current.then_some(source)
@@ -39,7 +43,7 @@ pub fn source_of(volume: &Volume) -> Option<&str> {
 
 /// The time of a complete snapshot's content.
 pub fn content_time(snapshot: &Snapshot) -> Option<Timestamp> {
-    snapshot.labels.get(COMPLETE_LABEL)?.parse().ok()
+    nbd_api::copies::round_time(&snapshot.labels)
 }
 
 /// The last complete one of `snapshots`, which are sorted oldest first.
@@ -52,6 +56,18 @@ pub fn is_of_source(standby: &Volume, snapshot: &Snapshot) -> bool {
     // An identity begins with the ID of its cluster.
     let both = source_of(standby).zip(snapshot.labels.get(MIRROR_LABEL));
     both.is_some_and(|(identity, cluster)| identity.starts_with(&format!("{cluster}-")))
+}
+
+/// The snapshot that a promotion of `standby` uses. `snapshots` are sorted oldest first.
+pub fn last_round<'a>(standby: &Volume, snapshots: &'a [Snapshot]) -> Option<&'a Snapshot> {
+    // A volume keeps the snapshot of an earlier promotion, however old it gets.
+    let mut rounds = snapshots.iter().filter(|it| content_time(it).is_some());
+    match &standby.fill {
+        Some(fill) if fill.kind == FillKind::Standby => {
+            rounds.rfind(|it| fill.snapshot.as_ref() == Some(&it.id))
+        }
+        _ => rounds.rfind(|it| is_of_source(standby, it)),
+    }
 }
 
 /// The change that removes the labels of a former standby.

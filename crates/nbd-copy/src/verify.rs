@@ -45,6 +45,16 @@ pub(super) async fn is_equal(
     }
 }
 
+/// Fails unless two endpoints of one size have the same content.
+pub(super) async fn require_equal(
+    source: &Endpoint,
+    target: &Endpoint,
+    progress: &Arc<Progress>,
+) -> Result<()> {
+    progress.info("verifying");
+    run(&Arc::new(CopyState::new(target.clone(), Arc::clone(progress), false)), Some(source)).await
+}
+
 /// Verifies the whole target against the checksums of this run. Ranges that earlier runs copied are
 /// compared with `source`.
 pub(super) async fn run(copy_state: &Arc<CopyState>, source: Option<&Endpoint>) -> Result<()> {
@@ -184,7 +194,7 @@ pub(super) async fn is_zero(target: &Endpoint, at: u64, end: u64) -> Result<bool
 
 /// Returns the `(offset, length)` of each part of `range` with nonzero data. A part has at most
 /// [`PIECE`] bytes.
-async fn nonzero_ranges(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64)>> {
+pub(super) async fn nonzero_ranges(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64)>> {
     let (mut at, end) = (range.offset, range.offset + range.len);
     let (mut found, mut buffer) = (Vec::new(), Vec::new());
     while at < end {
@@ -203,59 +213,6 @@ async fn nonzero_ranges(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64
         }
     }
     Ok(found)
-}
-
-/// Compares the target with the source below `done`, and recopies the pieces that differ. Returns
-/// the number of recopied bytes.
-pub(super) async fn recopy_changed(
-    copy_state: &Arc<CopyState>,
-    source: &Endpoint,
-    done: u64,
-) -> Result<u64> {
-    let mut planner = Planner::new(source.clone(), 0, done);
-    let mut tasks: JoinSet<Result<u64>> = JoinSet::new();
-    let mut recopied = 0;
-    copy_state.progress.begin(done, 0);
-    while let Some(piece) = planner.next().await? {
-        while let Some(result) = tasks.try_join_next() {
-            recopied += result.context("compare")??;
-        }
-        let cost = if piece.zero { 64 << 10 } else { u32::try_from(2 * piece.len)? };
-        let permit = copy_state.reserve(cost).await;
-        let (copy_state, source) = (Arc::clone(copy_state), source.clone());
-        tasks.spawn(async move {
-            let recopied = recopy_piece(&copy_state, &source, piece).await?;
-            copy_state.progress.advance(piece.len);
-            drop(permit);
-            anyhow::Ok(recopied)
-        });
-    }
-    while let Some(result) = tasks.join_next().await {
-        recopied += result.context("compare")??;
-    }
-    Ok(recopied)
-}
-
-async fn recopy_piece(copy_state: &CopyState, source: &Endpoint, piece: Piece) -> Result<u64> {
-    let Piece { offset, len, zero } = piece;
-    if zero {
-        let mut recopied = 0;
-        for (at, len) in nonzero_ranges(&copy_state.target, piece).await? {
-            copy_state.write_zeroes(at, len).await?;
-            recopied += len;
-        }
-        return Ok(recopied);
-    }
-    let source_data = source.read(offset, copy_state.buffer(len)).await?;
-    let target_data = copy_state.target.read(offset, copy_state.buffer(len)).await?;
-    let equal = source_data == target_data;
-    copy_state.recycle(target_data);
-    if equal {
-        copy_state.recycle(source_data);
-        return Ok(0);
-    }
-    copy_state.write(offset, source_data).await?;
-    Ok(len)
 }
 
 fn differs(offset: u64, len: u64) -> Result<()> {

@@ -170,6 +170,14 @@ pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
                 snapshot_schedule: (!info.schedule.is_none()).then(|| info.schedule.to_string()),
                 iops_limit: Some(info.limits.iops).filter(|limit| *limit > 0),
                 bandwidth_limit: Some(info.limits.bandwidth).filter(|limit| *limit > 0),
+                fill: info.fill.as_ref().and_then(|fill| {
+                    Some(nbd_api::Fill {
+                        kind: nbd_api::FillKind::from_number(fill.kind as i32)?,
+                        writer: fill.writer.to_string(),
+                        source: fill.source.clone(),
+                        snapshot: fill.snapshot.map(|(id, _)| format!("{:016x}", id.0)),
+                    })
+                }),
             };
             // Damaged metadata of one volume must not hide the others.
             let allocated = reader.stored().allocated_bytes(info.id).ok();

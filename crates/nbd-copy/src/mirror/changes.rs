@@ -3,15 +3,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use nbd_api::{ChangedRange, RangeKind, Snapshot};
+use nbd_api::{ChangedRange, FillKind, RangeKind, Snapshot};
 
 use super::site::Site;
 use crate::claim;
 use crate::endpoint::{Endpoint, Region};
 use crate::engine::{PIECE, Planner, RangeCopy};
 use crate::failure::Failure;
-use crate::failure::FailureKind::Conflict;
-use crate::human;
+use crate::fill;
 
 /// About how many ranges of the standby a round keeps in memory. Each takes 24 bytes.
 const READ_AHEAD_MAX: usize = 1 << 20;
@@ -110,9 +109,7 @@ pub(super) async fn copy(
     let (cluster, size) = (of_source.site.cluster, of_source.snapshot.size);
     let source = cluster.attach_snapshot(of_source.snapshot).await?;
     if claim::is_present(&source).await? {
-        let name = human::name(&of_source.snapshot.volume);
-        let message = format!("an import into {name} has not finished");
-        return Err(Failure::new(Conflict, message).hint("finish the import first"));
+        return Err(fill::not_finished(FillKind::Import, &of_source.snapshot.volume));
     }
     // A source that cannot list its changes fails the round before the long scan of the standby.
     of_source.at(0).await?;

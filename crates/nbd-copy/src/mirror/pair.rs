@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nbd_api::command::Command;
-use nbd_api::{CreateVolume, STANDBY_OF_LABEL, Timestamp, Volume, VolumeDetails};
+use nbd_api::{
+    BeginFill, CreateVolume, FillKind, STANDBY_OF_LABEL, Timestamp, Volume, VolumeDetails,
+};
 use nbd_api_client::requests;
 use nbd_model::limits::CHAIN_BRANCHES_MAX;
 
@@ -12,7 +14,7 @@ use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, NotFound, Unavailable};
 use crate::managed::ManagedCluster;
 use crate::{clone, restore};
-use crate::{human, standby};
+use crate::{fill, human, standby, writer};
 
 pub(super) const OVERWRITE_HINT: &str =
     "--overwrite keeps its content in a snapshot, and then replaces it";
@@ -81,7 +83,10 @@ impl Mirror<'_> {
         };
         self.check_standby(&standby, Some(&identity))?;
         // A writer would disturb a volume of this name if the NBD address led to another cluster.
-        if let Err(failure) = self.to.attach_to_read(&standby).await {
+        // The writer of a fill only resumes, so it cannot.
+        if standby.fill.is_none()
+            && let Err(failure) = self.to.attach_to_read(&standby).await
+        {
             // A promotion ends the session, which then seems to be in another cluster.
             if let Ok(Some(now)) = self.to.details(self.name).await {
                 self.check_standby(&now.volume, None)?;
@@ -136,7 +141,13 @@ impl Mirror<'_> {
             labels: [(STANDBY_OF_LABEL.to_owned(), standby::label(identity, None))].into(),
             ..CreateVolume::named(&source.name)
         };
-        self.to.ask(requests::create_volume(&request, None)).await
+        let CreateVolume { size, description, labels, .. } = request.clone();
+        let begin = BeginFill::new(FillKind::Standby, &writer::new_id(), identity);
+        let begin = BeginFill { size, description: Some(description), labels, ..begin };
+        match self.to.create_filled(self.name, &begin, None).await? {
+            Some(standby) => Ok(standby),
+            None => self.to.ask(requests::create_volume(&request, None)).await,
+        }
     }
 
     pub(super) fn may_overwrite(&self) -> bool {
@@ -155,12 +166,10 @@ pub(super) fn check_source(volume: &Volume) -> Result<(), RoundError> {
         let message = format!("the claim of volume {:?} was deleted", volume.name);
         return Err(RoundError::Refused(Failure::new(NotFound, message)));
     }
-    for (mark, what) in [(restore::UNFINISHED, "restore"), (clone::UNFINISHED, "copy")] {
-        if volume.description.starts_with(mark) {
-            let message = format!("a {what} into {} has not finished", human::name(&volume.name));
-            let hint = format!("finish the {what} first");
-            return Err(Failure::new(Conflict, message).hint(hint).into());
-        }
+    fill::require_finished(volume)?;
+    let marks = [(restore::UNFINISHED, FillKind::Restore), (clone::UNFINISHED, FillKind::Copy)];
+    if let Some((_, kind)) = marks.iter().find(|(mark, _)| volume.description.starts_with(mark)) {
+        return Err(fill::not_finished(*kind, &volume.name).into());
     }
     // During its own rounds, a standby has a mix of old and new data.
     if standby::source_of(volume).is_none() {

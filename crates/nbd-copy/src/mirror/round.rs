@@ -5,19 +5,22 @@
 
 use std::sync::atomic::Ordering;
 
-use nbd_api::{LAST_MIRROR_LABEL, Labels, STANDBY_OF_LABEL, Snapshot, Timestamp, Volume};
+use nbd_api::{
+    BeginFill, FillKind, LAST_MIRROR_LABEL, Labels, STANDBY_OF_LABEL, Snapshot, Timestamp, Volume,
+};
 
 use super::changes::{self, ChangeList};
 use super::pair::{Mirror, OVERWRITE_HINT, Pair, RoundError, check_source};
 use super::site::are_equal;
-use super::writer::{self, Writer};
+use super::writer::{self, Content};
 use crate::failure::Failure;
 use crate::human;
 use crate::snapshots::unique_name;
 use crate::standby::{
-    COMPLETE_LABEL, ORIGIN_LABEL, ROUND_LABEL, branch, content_time, label, newest_complete,
-    remove_labels, source_of,
+    COMPLETE_LABEL, ORIGIN_LABEL, ROUND_LABEL, branch, content_time, label, last_round,
+    newest_complete, remove_labels, source_of,
 };
+use crate::writer::Writer;
 
 /// The result of a completed round.
 #[derive(Debug)]
@@ -35,6 +38,9 @@ struct Round<'a> {
     mirror: &'a Mirror<'a>,
     pair: &'a Pair<'a>,
     writer: Writer<'a>,
+    content: Content,
+    /// The name for the snapshot of content that the round overwrites.
+    keep_as: &'a str,
     /// The snapshots of the standby that go at the end, whatever the result.
     temporary: &'a mut Vec<Snapshot>,
 }
@@ -42,8 +48,11 @@ struct Round<'a> {
 pub(super) async fn run(mirror: &Mirror<'_>) -> Result<Report, RoundError> {
     let pair = &mirror.pair().await?;
     let (standby, id, mut temporary) = (&pair.standby, writer::new_id(), Vec::new());
-    let result = match Writer::attach(standby, &id).await {
-        Ok(writer) => Round { mirror, pair, writer, temporary: &mut temporary }.run().await,
+    let keep_as = &format!("before-mirror-{:.3}", Timestamp::now());
+    let result = match writer::attach(standby, &id, &pair.identity, keep_as).await {
+        Ok((writer, content)) => {
+            Round { mirror, pair, writer, content, keep_as, temporary: &mut temporary }.run().await
+        }
         Err(failure) => Err(failure.into()),
     };
     let Some(now) = writer::wait_released(standby, &id).await else { return result };
@@ -61,21 +70,36 @@ impl Round<'_> {
         let Pair { source, standby, identity } = self.pair;
         // Only snapshots of these lists are deleted, so never one of a later round.
         let (at_source, at_standby) = (source.snapshots().await?, standby.snapshots().await?);
-        let volume = self.writer.confirm().await?;
+        let volume = self.writer.confirm().await?.volume;
         self.mirror.check_standby(&volume, Some(identity))?;
         let base = at_standby.iter().rev().filter(|it| standby.owns(it)).find_map(|ours| {
             Some((at_source.iter().find(|it| source.owns(it) && are_equal(it, ours))?, ours))
         });
         let (source_base, standby_base) = base.unzip();
         let is_needed = |it: &&Snapshot| content_time(it).is_some() || Some(*it) == standby_base;
+        // The deletion of a parent starts a flatten, which must not delay the end of a failback.
+        let parent = source.details().await?.parent.filter(|_| self.mirror.may_overwrite());
+        let may_go = |it: &&Snapshot| parent.as_ref().is_none_or(|parent| parent.id != it.id);
         // Rounds that fail again and again must not reach the limit of snapshots.
-        source.delete(at_source.iter().filter(|it| Some(*it) != source_base).collect()).await;
+        let unused = at_source.iter().filter(|it| Some(*it) != source_base);
+        source.delete(unused.filter(may_go).collect()).await;
         standby.delete(at_standby.iter().filter(|it| !is_needed(it)).collect()).await;
 
         let mut current = self.take_temporary(&unique_name("mirror-check")).await?;
         let complete = newest_complete(&at_standby);
-        let saved = self.protect(&volume, &current, complete).await?;
-        self.open(&volume).await?;
+        let saved_as = match &self.content {
+            Content::Mirrored if source_of(&volume) == Some(identity) => None,
+            Content::Saved(name) => Some(name.clone()),
+            _ => self.protect(&volume, &current, complete).await?,
+        };
+        if let Some(name) = &saved_as {
+            let export = human::name(&format!("{}@{name}", volume.name));
+            let warning = format!("the snapshot {export} keeps the standby's own content");
+            standby.cluster.progress.warn(&warning);
+        }
+        let round =
+            last_round(&volume, &at_standby).filter(|_| source_of(&volume) == Some(identity));
+        let has_fill = self.open(&volume, round).await?;
         if base.is_none() {
             source.cluster.progress.info("the clusters share no snapshot: copying all data");
         }
@@ -83,7 +107,7 @@ impl Round<'_> {
         let snapshot = source.take(&unique_name("mirror")).await?;
         check_source(&source.details().await?.volume)?;
         if snapshot.size != current.size {
-            self.writer.resize(snapshot.size, complete.map(|it| it.size)).await?;
+            self.writer.resize(snapshot.size, round.or(complete).map(|it| it.size)).await?;
             // The changes of a snapshot end at its size, and the base may have data beyond that.
             current = self.take_temporary(&unique_name("mirror-check")).await?;
         }
@@ -91,12 +115,11 @@ impl Round<'_> {
         let of_standby = ChangeList::new(standby, &current, standby_base);
         changes::copy(of_source, of_standby, &self.writer.endpoint, self.temporary).await?;
 
-        let time = self.close(&snapshot).await?;
+        let time = self.close(&snapshot, has_fill).await?;
         standby.delete(at_standby.iter().filter(is_needed).collect()).await;
         source.label(&[(LAST_MIRROR_LABEL, Some(&time.to_string()))]).await?;
-        source.delete(Vec::from_iter(source_base)).await;
-        let (base, saved_as) = (source_base.map(|it| it.name.clone()), saved.map(|it| it.name));
-        Ok(Report { snapshot, time, base, saved_as })
+        source.delete(Vec::from_iter(source_base.filter(may_go))).await;
+        Ok(Report { snapshot, time, base: source_base.map(|it| it.name.clone()), saved_as })
     }
 
     async fn take_temporary(&mut self, name: &str) -> Result<Snapshot, Failure> {
@@ -105,17 +128,17 @@ impl Round<'_> {
         Ok(snapshot)
     }
 
-    /// Refuses content that may not come from this mirror, or keeps it in the returned snapshot.
+    /// Refuses content that may not come from this mirror, or keeps it in the named snapshot.
     async fn protect(
         &self,
         volume: &Volume,
         current: &Snapshot,
         complete: Option<&Snapshot>,
-    ) -> Result<Option<Snapshot>, RoundError> {
+    ) -> Result<Option<String>, RoundError> {
         let Self { mirror, pair: Pair { standby, identity, .. }, writer, .. } = self;
         if source_of(volume) == Some(identity) {
             let changes = ChangeList::new(standby, current, complete);
-            if writer.continues_round || !changes.has_difference(&writer.endpoint).await? {
+            if !changes.has_difference(&writer.endpoint).await? {
                 return Ok(None);
             }
             if !mirror.may_overwrite() {
@@ -126,29 +149,39 @@ impl Round<'_> {
                 return Err(RoundError::Refused(failure.hint(OVERWRITE_HINT)));
             }
         }
-        let name = format!("before-mirror-{:.3}", Timestamp::now());
-        let saved = mirror.to.take_snapshot(mirror.name, &name, Labels::new()).await?;
+        let saved = mirror.to.take_snapshot(mirror.name, self.keep_as, Labels::new()).await?;
         writer.confirm().await?;
-        let export = human::name(&saved.export);
-        mirror.to.progress.warn(&format!("the snapshot {export} keeps the standby's own content"));
-        Ok(Some(saved))
+        Ok(Some(saved.name))
     }
 
-    /// Marks the volume as a standby whose further changes come from this round.
-    async fn open(&self, volume: &Volume) -> Result<(), Failure> {
+    /// Gives the standby a fill, with `round` as its last complete one. Returns whether it has one.
+    async fn record(&self, volume: &Volume, round: Option<&Snapshot>) -> Result<bool, Failure> {
+        let (id, snapshot) = (&self.writer.id, round.map(|round| round.id.clone()));
+        let begin = BeginFill::new(FillKind::Standby, id, &self.pair.identity);
+        let begin = BeginFill { replaces: Some(id.clone()), snapshot, ..begin };
+        Ok(self.mirror.to.begin_fill(volume, begin).await?.is_some())
+    }
+
+    /// Marks the volume as a standby whose further changes come from this round. Returns whether it
+    /// has a fill. Its label stays for scripts, and for earlier releases.
+    async fn open(&self, volume: &Volume, round: Option<&Snapshot>) -> Result<bool, Failure> {
         let Pair { standby, identity, .. } = self.pair;
+        let has_fill = volume.fill.is_some() || self.record(volume, round).await?;
         let standby_of = label(identity, Some(volume));
-        let mut labels = vec![(ROUND_LABEL, Some(self.writer.id))];
-        if source_of(volume) != Some(identity) {
+        let mut labels =
+            Vec::from_iter((!has_fill).then_some((ROUND_LABEL, Some(&*self.writer.id))));
+        if source_of(&Volume { fill: None, ..volume.clone() }) != Some(identity) {
             labels.push((STANDBY_OF_LABEL, Some(&standby_of)));
         }
-        standby.label(&labels).await?;
+        if !labels.is_empty() {
+            standby.label(&labels).await?;
+        }
         self.mirror.may_overwrite.store(false, Ordering::Relaxed);
-        Ok(())
+        Ok(has_fill)
     }
 
     /// Records that the standby equals `original`, and returns the time of the content.
-    async fn close(&mut self, original: &Snapshot) -> Result<Timestamp, Failure> {
+    async fn close(&mut self, original: &Snapshot, has_fill: bool) -> Result<Timestamp, Failure> {
         let copy = self.take_temporary(&original.name).await?;
         self.writer.confirm().await?;
         if copy.size != original.size {
@@ -161,7 +194,10 @@ impl Round<'_> {
         self.mirror.to.label_snapshot(&copy, labels.into()).await?;
         // Another mirror that has seen the copy without its label deletes it. The older complete
         // snapshot must stay then.
-        self.writer.confirm().await?;
+        let volume = self.writer.confirm().await?.volume;
+        if has_fill {
+            self.record(&volume, Some(&copy)).await?;
+        }
         let text = time.to_string();
         let labels = [(ROUND_LABEL, None), (LAST_MIRROR_LABEL, Some(text.as_str()))];
         self.pair.standby.label(&labels).await?;

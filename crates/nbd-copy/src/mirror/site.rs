@@ -5,10 +5,9 @@ use nbd_api_client::requests;
 use nbd_model::snapshot::KEEP_LABEL;
 
 use crate::failure::Failure;
-use crate::failure::FailureKind::Conflict;
 use crate::human;
 use crate::managed::ManagedCluster;
-use crate::standby::{self, ORIGIN_LABEL};
+use crate::standby::ORIGIN_LABEL;
 
 pub(super) struct Site<'a> {
     pub(super) cluster: &'a ManagedCluster,
@@ -21,12 +20,7 @@ pub(super) struct Site<'a> {
 impl Site<'_> {
     /// The volume as it is now. Fails if it was rolled back or recreated.
     pub(super) async fn details(&self) -> Result<VolumeDetails, Failure> {
-        let now = self.cluster.ask(requests::volume_details(&self.volume.name)).await?;
-        if standby::branch(&now.volume) == standby::branch(&self.volume) {
-            return Ok(now);
-        }
-        let name = human::name(&self.volume.name);
-        Err(Failure::new(Conflict, format!("{name} was rolled back or recreated during the round")))
+        self.cluster.same_branch(&self.volume).await
     }
 
     /// Sets labels of the volume. `None` removes one.

@@ -65,6 +65,13 @@ impl SavedVolume {
         vec![(RESTORED_LABEL.to_owned(), Some(label))]
     }
 
+    pub(super) fn open(&self) -> Result<Endpoint, Failure> {
+        Ok(match &self.image {
+            Image::File { path, .. } => Endpoint::File(Arc::new(LocalFile::open(path)?)),
+            Image::Backup(image) => Endpoint::Backup(Arc::clone(image)),
+        })
+    }
+
     /// Reads all data, and fails if any is damaged.
     pub(super) async fn verify(&self, progress: &Arc<Progress>) -> Result<(), Failure> {
         match &self.image {
@@ -72,8 +79,7 @@ impl SavedVolume {
                 manifest::checksum(&Endpoint::Backup(Arc::clone(image)), progress).await?;
             }
             Image::File { path, .. } => {
-                let file = Endpoint::File(Arc::new(LocalFile::open(path)?));
-                if !self.equals(&file, progress).await? {
+                if !self.equals(&self.open()?, progress).await? {
                     let path = path.display();
                     let message = format!("{path} is damaged: it does not match the manifest");
                     return Err(Failure::new(Other, message));

@@ -1,33 +1,31 @@
 //! Plans and carries out the restore of one volume.
 //!
-//! A restore keeps its state in the cluster. A volume has a special description until its data is
+//! A restore keeps its state in the cluster. The volume's fill names the backup until the data is
 //! complete, so a repeated restore finds its own unfinished volumes from any machine.
 //!
-//! To replace a volume, a restore deletes it through the control API, which refuses while clients
-//! are attached. A volume with snapshots would lose them, so it is overwritten
-//! instead. Without `--overwrite`, a restore replaces only a volume that still carries the claim of
-//! an unfinished import.
+//! A restore never deletes a volume. It keeps the previous content in a snapshot, and returns to
+//! that content if the backup turns out to be unusable.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_access::{Labels, RULE_PREFIX, rule_labels};
-use nbd_api::{CreateVolume, ResizeVolume, UpdateVolume, Volume, VolumeDetails, VolumeSettings};
-use nbd_api_client::requests;
+use nbd_api::{
+    BeginFill, FillKind, Timestamp, UpdateVolume, Volume, VolumeDetails, VolumeSettings,
+};
 use nbd_model::limits::LABELS_MAX;
 
+use super::marked::{Content, own_schedule, unfinished_description};
+use super::refill::{Refill, TEMPORARY};
 use super::saved::{Image, SavedVolume, is_copy_record};
 use super::{Options, UNFINISHED};
 use crate::failure::Failure;
-use crate::failure::FailureKind::{Conflict, NotFound, Other, Unavailable};
-use crate::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
+use crate::failure::FailureKind::{Conflict, Unavailable};
+use crate::fill::{self, Rival};
+use crate::managed::ManagedCluster;
 use crate::progress::Progress;
 use crate::snapshots::unique_name;
-use crate::{ControlApi, claim, import, verify};
-use crate::{human, standby, volume_ref};
-
-/// Precedes the volume's own schedule in the description of an unfinished volume.
-const PAUSED_SCHEDULE: &str = "; the restore has paused the snapshot schedule ";
+use crate::{engine, human, standby, verify, volume_ref, writer};
 
 const FENCE_HINT: &str =
     "`nbdctl volume fence` takes the volume from a device that has lost its connection";
@@ -35,9 +33,11 @@ const FENCE_HINT: &str =
 /// What a restore does with one volume.
 pub(super) enum Step {
     Create,
-    /// An earlier restore has begun this volume, which had this content during the plan.
-    Continue(Volume, Content),
-    /// The volume differs from the backup.
+    /// An earlier restore has begun this volume, and has given it a fill.
+    Continue(Volume),
+    /// An earlier restore has marked this volume, which had this content during the plan.
+    ContinueMarked(Volume, Content),
+    /// The volume differs from the backup. With `--overwrite`, it may not have been compared.
     Replace(Volume),
     /// The volume equals the backup, but has no snapshot schedule.
     Schedule(Volume),
@@ -45,18 +45,15 @@ pub(super) enum Step {
     Keep(&'static str),
 }
 
-/// What a volume holds that an earlier restore has begun.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Content {
-    /// The claim of an unfinished import. Only this is found without hashing the volume.
-    Claimed,
-    /// Only zeroes.
-    Empty,
-    /// The whole image. Only the description is missing.
-    Complete,
-    /// Data that somebody else has written.
-    Foreign,
+/// What has become of a volume.
+pub(super) enum Applied {
+    /// With the name of the snapshot that has the previous content.
+    Restored(Option<String>),
+    /// For the given reason.
+    Kept(&'static str),
 }
+
+const IS_EQUAL: &str = "equals the backup";
 
 pub(super) struct Restore<'a> {
     pub(super) options: &'a Options,
@@ -64,17 +61,12 @@ pub(super) struct Restore<'a> {
     pub(super) progress: &'a Arc<Progress>,
 }
 
-/// The description of a volume while it is being restored.
-fn unfinished_description(saved: &SavedVolume, schedule: Option<&str>) -> String {
-    let paused = schedule.map(|it| format!("{PAUSED_SCHEDULE}{it}")).unwrap_or_default();
-    format!("{UNFINISHED}{}{paused}", saved.image_id())
-}
-
 /// Fails if a restore has begun `volume` from another backup. A repository can get a newer one
 /// between two runs, and the half-written volume must not pass as an existing one.
 fn refuse_other_backup(saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
-    let begun = volume.description.strip_prefix(UNFINISHED).and_then(|it| it.split(';').next());
-    match (begun, &saved.image) {
+    let marked = volume.description.strip_prefix(UNFINISHED).and_then(|it| it.split(';').next());
+    let fill = volume.fill.as_ref().filter(|fill| fill.kind == FillKind::Restore);
+    match (fill.map(|fill| fill.source.as_str()).or(marked), &saved.image) {
         (Some(id), Image::Backup(_)) if id != saved.image_id() => {
             let name = human::name(&volume.name);
             Err(Failure::new(Conflict, format!("{name} is half restored from another backup"))
@@ -86,49 +78,30 @@ fn refuse_other_backup(saved: &SavedVolume, volume: &Volume) -> Result<(), Failu
     }
 }
 
-fn foreign_data() -> Failure {
-    Failure::new(Conflict, "the volume holds data that is not from the backup, so it was kept")
-        .hint("--overwrite replaces it")
-}
-
 fn changed_meanwhile() -> Failure {
     Failure::new(Conflict, "somebody else has changed the volume during the restore")
         .hint("repeat the command to compare the volume with the backup")
 }
 
 fn is_unchanged(then: &Volume, now: &Volume) -> bool {
+    let source = |volume: &Volume| volume.fill.as_ref().map(|fill| fill.source.clone());
     now.id == then.id
+        && source(now) == source(then)
         && now.branch == then.branch
         && now.created == then.created
         && now.description == then.description
 }
 
-/// Deletes `volume`. The call can be repeated after a lost response.
-fn delete(api: &dyn ControlApi, volume: &Volume) -> Result<(), Failure> {
-    let now = api.ask(&requests::volume(&volume.name));
-    let deleted = now.and_then(|now| match is_unchanged(volume, &now) {
-        true => api.send(&requests::delete_volume(&volume.name)).map(drop),
-        false => Err(changed_meanwhile()),
-    });
-    deleted.or_else(|failure| if failure.kind() == NotFound { Ok(()) } else { Err(failure) })
-}
-
-fn still_attached() -> Failure {
+pub(super) fn still_attached() -> Failure {
     Failure::new(Conflict, "the volume has attached clients, so it was not replaced")
         .hint("detach them; `nbdctl session list` shows them")
         .hint(FENCE_HINT)
 }
 
 /// Passes on why the cluster protects a volume. Its hints name flags that a restore lacks.
-fn not_replaced(refusal: Failure) -> Failure {
+pub(super) fn not_replaced(refusal: Failure) -> Failure {
     let message = format!("the volume was not replaced: {}", refusal.without_notes());
     Failure::new(Conflict, message).hint(FENCE_HINT)
-}
-
-/// The schedule of `volume`, even if a restore has paused it.
-fn own_schedule(volume: &Volume) -> Option<&str> {
-    let paused = volume.description.split_once(PAUSED_SCHEDULE).map(|(_, schedule)| schedule);
-    volume.snapshot_schedule.as_deref().or(paused)
 }
 
 /// The schedule that `volume` still has to get. Its own comes before that of the backup, because
@@ -149,19 +122,30 @@ fn plain_labels(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
     labels.iter().filter(|(name, _)| !is_own_label(name))
 }
 
-/// The labels that `volume` has after its replacement.
-fn merged_labels(saved: &SavedVolume, volume: &Volume) -> Result<Labels, Failure> {
-    let own = volume.labels.iter().filter(|(name, _)| is_own_label(name));
-    let labels = plain_labels(&saved.settings.labels).chain(own);
-    let labels = Labels::from_iter(labels.map(|(name, value)| (name.clone(), value.clone())));
-    if labels.len() > LABELS_MAX {
+fn is_alike(saved: &SavedVolume, volume: &Volume) -> bool {
+    volume.size == saved.size
+        && plain_labels(&volume.labels).eq(plain_labels(&saved.settings.labels))
+}
+
+fn has_same_settings(saved: &SavedVolume, volume: &Volume) -> bool {
+    is_alike(saved, volume) && volume.description == saved.settings.description
+}
+
+/// Refuses a volume that could not take the backup's place.
+fn check_replaceable(saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
+    if standby::source_of(volume).is_some() {
+        return Err(Failure::new(Conflict, "the volume is a standby, so it was not replaced")
+            .hint("run `nbdctl volume promote` first, or choose another name with --as"));
+    }
+    let own = volume.labels.keys().filter(|name| is_own_label(name));
+    if plain_labels(&saved.settings.labels).count() + own.count() > LABELS_MAX {
         let message = format!(
             "the volume was not replaced: its access rules and the saved labels exceed the limit \
              of {LABELS_MAX} labels"
         );
         return Err(Failure::new(Conflict, message).hint("`nbdctl volume revoke` removes a rule"));
     }
-    Ok(labels)
+    Ok(())
 }
 
 impl Restore<'_> {
@@ -171,14 +155,14 @@ impl Restore<'_> {
             return Ok(Step::Create);
         };
         let volume = details.volume;
-        let is_alike = volume.size == saved.size
-            && plain_labels(&volume.labels).eq(plain_labels(&saved.settings.labels));
-        let is_begun =
-            is_alike && volume.description.starts_with(&unfinished_description(saved, None));
-        if is_begun {
+        if fill::is_begun(&volume, FillKind::Restore, &saved.image_id()) {
+            return Ok(Step::Continue(volume));
+        }
+        let is_marked = volume.description.starts_with(&unfinished_description(saved, None));
+        if is_marked && volume.fill.is_none() && is_alike(saved, &volume) {
             let content = self.content(saved, &volume).await?;
             if content != Content::Foreign {
-                return Ok(Step::Continue(volume, content));
+                return Ok(Step::ContinueMarked(volume, content));
             }
         }
         if !self.options.overwrite {
@@ -187,11 +171,27 @@ impl Restore<'_> {
         if self.options.skip_existing {
             return Ok(Step::Keep("exists"));
         }
-        if is_alike && volume.description == saved.settings.description {
+        // The replacement compares too, and a base snapshot spares it most of the download.
+        let is_idle = details.sessions == 0 && details.holder.is_none();
+        let may_have_base = details.snapshots.count > 0 && matches!(saved.image, Image::Backup(_));
+        let is_replaceable = standby::source_of(&volume).is_none();
+        if self.options.overwrite && is_idle && may_have_base && is_replaceable {
+            return Ok(Step::Replace(volume));
+        }
+        self.compare(saved, volume).await
+    }
+
+    async fn compare(&self, saved: &SavedVolume, volume: Volume) -> Result<Step, Failure> {
+        // A standby reads as its last complete round.
+        let is_readable = volume
+            .fill
+            .as_ref()
+            .is_none_or(|fill| fill.kind == FillKind::Standby && fill.snapshot.is_some());
+        if is_readable && has_same_settings(saved, &volume) {
             let content = self.cluster.attach_to_read(&volume).await?;
             if saved.equals(&content, self.progress).await? {
                 return Ok(match missing_schedule(saved, &volume) {
-                    None => Step::Keep("equals the backup"),
+                    None => Step::Keep(IS_EQUAL),
                     Some(_) if self.options.overwrite => Step::Schedule(volume),
                     Some(_) => Step::Keep("equals the backup; --overwrite adds its schedule"),
                 });
@@ -200,150 +200,180 @@ impl Restore<'_> {
         Ok(Step::Replace(volume))
     }
 
-    pub(super) async fn apply(&self, saved: &SavedVolume, step: Step) -> Result<(), Failure> {
-        // A damaged image or an unreachable server must not cost an existing volume.
-        // A repository detects damage during the copy, so a new volume needs only one download.
-        if matches!(saved.image, Image::File { .. }) || matches!(step, Step::Replace(_)) {
+    pub(super) async fn apply(&self, saved: &SavedVolume, step: Step) -> Result<Applied, Failure> {
+        if let Step::Keep(why) = step {
+            return Ok(Applied::Kept(why));
+        }
+        // Only the checksum of a whole image shows damage. A repository detects it in each read.
+        if let Image::File { had_clients, .. } = saved.image {
             saved.verify(self.progress).await?;
+            if had_clients {
+                let name = human::name(&saved.name);
+                self.progress.warn(&format!(
+                    "warning: {name} had attached clients during the backup; check its file system"
+                ));
+            }
         }
         let common = &self.cluster.options;
         volume_ref::require_server(&common.nbd, common.retry_for).await?;
-        if matches!(saved.image, Image::File { had_clients: true, .. }) {
-            let name = human::name(&saved.name);
-            self.progress.warn(&format!(
-                "warning: {name} had attached clients during the backup; check its file system"
-            ));
-        }
-        match &step {
-            Step::Continue(volume, content) => {
-                if self.resume(saved, volume, *content).await? {
-                    return Ok(());
-                }
-                if !self.options.overwrite {
-                    self.require_abandoned_import(volume).await?;
-                }
-                self.progress
-                    .info(&format!("cannot resume {}; starting over", human::name(&saved.name)));
-                self.replace(saved, volume).await
+        self.progress.next_copy();
+        match step {
+            Step::Continue(volume) | Step::Replace(volume) => {
+                return self.replace(saved, &volume).await;
             }
-            Step::Replace(volume) => {
-                // Attaching proves that the NBD server belongs to the same cluster.
-                drop(self.cluster.attach_to_read(volume).await?);
-                self.replace(saved, volume).await
+            Step::ContinueMarked(volume, content) => {
+                self.continue_marked(saved, &volume, content).await?;
             }
-            Step::Schedule(volume) => self.finish(saved, volume).await,
-            Step::Create => self.create(saved, saved.settings.labels.clone(), None).await,
-            Step::Keep(_) => Ok(()),
+            Step::Schedule(volume) => self.finish(saved, &volume).await?,
+            Step::Create => self.create(saved).await?,
+            Step::Keep(_) => {}
         }
+        Ok(Applied::Restored(None))
     }
 
-    async fn replace(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
-        let started_at = Instant::now();
-        loop {
-            // The control API deletes by name.
-            let now = self.unchanged(volume).await?;
-            if standby::source_of(&now.volume).is_some() {
-                return Err(Failure::new(
-                    Conflict,
-                    "the volume is a standby, so it was not replaced",
-                )
-                .hint("run `nbdctl volume promote` first, or choose another name with --as"));
-            }
-            let labels = merged_labels(saved, &now.volume)?;
-            // A session without a connection counts, because its client may be in a failover.
-            if now.snapshots.count > 0 && now.sessions == 0 {
-                return self.overwrite(saved, &now.volume).await;
-            }
-            // Snapshots prevent the deletion, but it still closes the sessions of lost clients.
-            let (planned, patience) = (volume.clone(), self.cluster.options.retry_for);
-            match self.cluster.retry(patience, move |api| delete(api, &planned)).await {
-                Ok(()) => return self.create(saved, labels, own_schedule(&now.volume)).await,
-                Err(failure) if failure.kind() != Conflict => return Err(failure),
-                Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
-                    tokio::time::sleep(DETACH_INTERVAL).await;
-                }
-                Err(_) if now.sessions > 0 => return Err(still_attached()),
-                Err(failure) => return Err(not_replaced(failure)),
-            }
+    async fn create(&self, saved: &SavedVolume) -> Result<(), Failure> {
+        let (Self { cluster, progress, .. }, started_at) = (self, Instant::now());
+        let VolumeSettings { description, labels, .. } = saved.settings.clone();
+        let begin = BeginFill::new(FillKind::Restore, &writer::new_id(), &saved.image_id());
+        let (size, description) = (Some(saved.size), Some(description));
+        let begin = BeginFill { size, description, labels, ..begin };
+        let Some(volume) = cluster.create_filled(&saved.name, &begin, None).await? else {
+            return self.create_marked(saved).await;
+        };
+        self.note_rules(&volume);
+        let (writer, source) = (cluster.attach_filler(volume, &begin.writer).await?, saved.open()?);
+        engine::copy_all(&source, &writer.endpoint, progress).await?;
+        if cluster.options.verify {
+            verify::require_equal(&source, &writer.endpoint, progress).await?;
         }
+        self.finish(saved, &writer.confirm().await?.volume).await?;
+        writer.end_fill(None).await?;
+        self.summarize(saved, started_at);
+        Ok(())
     }
 
-    /// Restores into the existing volume, which has no clients.
-    async fn overwrite(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
-        // This attach fails if a single writer holds the volume, and keeps single writers out.
-        let _writer = self.cluster.attach(volume).await.map_err(|failure| {
-            if failure.kind() == Other { not_replaced(failure) } else { failure }
-        })?;
-        let removed = plain_labels(&volume.labels)
-            .filter(|(name, _)| !saved.settings.labels.contains_key(*name));
-        let labels = removed.map(|(name, _)| (name.clone(), None)).collect();
-        let description = Some(unfinished_description(saved, own_schedule(volume)));
-        self.cluster
-            .update(&volume.name, UpdateVolume { description, labels, ..Default::default() })
-            .await?;
-        // Together, the old and the new labels could exceed the limit of one request.
-        let labels = plain_labels(&saved.settings.labels)
-            .map(|(name, value)| (name.clone(), Some(value.clone())));
-        // A running schedule would replace good snapshots with snapshots of incomplete data.
-        let snapshot_schedule = volume.snapshot_schedule.is_some().then(|| "none".to_owned());
-        let update =
-            UpdateVolume { labels: labels.collect(), snapshot_schedule, ..UpdateVolume::default() };
-        let mut volume = self.cluster.update(&volume.name, update).await?;
-        if volume.size != saved.size {
-            let request = ResizeVolume { size: saved.size, force: true };
-            volume =
-                self.cluster.ask(requests::resize_volume(&volume.name, &request, None)).await?;
-        }
-        self.fill(saved, &volume, true).await
+    async fn replace(&self, saved: &SavedVolume, planned: &Volume) -> Result<Applied, Failure> {
+        let (cluster, started_at) = (self.cluster, Instant::now());
+        let volume = self.unchanged(planned).await?.volume;
+        check_replaceable(saved, &volume)?;
+        let was_whole = volume.fill.is_none();
+        let name = match was_whole {
+            true => format!("before-restore-{:.3}", Timestamp::now()),
+            false => unique_name(TEMPORARY),
+        };
+        let keeps_previous = was_whole && !self.options.discard_current;
+        let begin = BeginFill::new(FillKind::Restore, &writer::new_id(), &saved.image_id());
+        let begin = BeginFill { keep_as: Some(name.clone()), ..begin };
+        let writer = match cluster.fill(&volume, begin, Rival::Yield).await {
+            Ok(Some(writer)) => writer,
+            Ok(None) => {
+                return self.replace_unfilled(saved, volume, keeps_previous.then_some(name)).await;
+            }
+            Err(failure) if failure.kind() != Conflict || !was_whole || cluster.is_mismatched() => {
+                return Err(failure);
+            }
+            Err(failure) => {
+                let has_clients = self.unchanged(planned).await?.sessions > 0;
+                return Err(if has_clients { still_attached() } else { not_replaced(failure) });
+            }
+        };
+        let snapshots = cluster.snapshots(&volume.name).await?;
+        // A resumed restore still has the snapshot of the first run.
+        let kept_id = writer.volume.fill.as_ref().and_then(|fill| fill.snapshot.as_ref());
+        let kept = snapshots.iter().find(|it| Some(&it.id) == kept_id).cloned();
+        let kept = kept.filter(|_| keeps_previous || !was_whole);
+        let mut refill = Refill::new(self, saved, writer, snapshots, (&name, !keeps_previous))?;
+        let mut may_roll_back = true;
+        let is_changed = loop {
+            let base = match refill.run(may_roll_back).await {
+                Ok(base) => base,
+                Err(failure) => return Err(give_up(&refill, was_whole, kept, failure).await),
+            };
+            let is_changed = refill.has_changed || base.is_some() || !was_whole;
+            let now = refill.writer.confirm().await?.volume;
+            if !is_changed
+                && has_same_settings(saved, &now)
+                && missing_schedule(saved, &now).is_none()
+            {
+                refill.writer.end_fill(None).await?;
+                refill.tidy(false).await;
+                return Ok(Applied::Kept(IS_EQUAL));
+            }
+            self.replace_labels(saved, &now).await?;
+            self.finish(saved, &now).await?;
+            match refill.writer.end_fill(base.as_ref().map(|base| base.id.as_str())).await {
+                Ok(_) => break is_changed,
+                // The snapshot has too many ancestors, or was deleted.
+                Err(failure) if base.is_some() && failure.kind() != Unavailable => {}
+                Err(failure) => return Err(failure),
+            }
+            may_roll_back = false;
+        };
+        refill.tidy(keeps_previous && is_changed).await;
+        self.summarize(saved, started_at);
+        Ok(Applied::Restored(kept.filter(|_| is_changed).map(|snapshot| snapshot.name)))
     }
 
-    async fn create(
+    /// Replaces a volume that can have no fill. The snapshot `keep_as` gets its present content.
+    async fn replace_unfilled(
         &self,
         saved: &SavedVolume,
-        labels: Labels,
-        schedule: Option<&str>,
-    ) -> Result<(), Failure> {
-        let (size, description) = (Some(saved.size), unfinished_description(saved, schedule));
-        let request =
-            CreateVolume { size, description, labels, ..CreateVolume::named(&saved.name) };
-        // After a deletion, only this process still knows the volume's access rules and schedule.
-        let create = requests::create_volume(&request, Some(&unique_name("nbdctl")));
-        let volume = self.cluster.ask(create).await?;
-        if rule_labels(&volume.labels).next().is_some() {
-            self.progress.warn(&format!("note: restored the {}", human::rules_line(&volume)));
+        volume: Volume,
+        keep_as: Option<String>,
+    ) -> Result<Applied, Failure> {
+        match self.compare(saved, volume).await? {
+            Step::Keep(why) => Ok(Applied::Kept(why)),
+            Step::Replace(volume) => {
+                // Nothing returns to the previous content here, so damage must show first.
+                if matches!(saved.image, Image::Backup(_)) {
+                    saved.verify(self.progress).await?;
+                }
+                self.replace_marked(saved, &volume, keep_as.as_deref()).await?;
+                Ok(Applied::Restored(keep_as))
+            }
+            step => Box::pin(self.apply(saved, step)).await,
         }
-        drop(self.cluster.attach(&volume).await?);
-        self.fill(saved, &volume, false).await
     }
 
-    /// Imports the image, and then gives the volume its real description.
-    async fn fill(
+    fn summarize(&self, saved: &SavedVolume, started_at: Instant) {
+        let title = match &saved.image {
+            Image::File { path, .. } => path.display().to_string(),
+            Image::Backup(image) => image.title.clone(),
+        };
+        let done = format!("imported {title} into {}", human::name(&saved.name));
+        self.progress.info(&self.progress.summary(&done, saved.size, 0, started_at));
+    }
+
+    pub(super) fn note_rules(&self, created: &Volume) {
+        if rule_labels(&created.labels).next().is_some() {
+            self.progress.warn(&format!("note: restored the {}", human::rules_line(created)));
+        }
+    }
+
+    /// Gives `volume` the labels of the backup, beside its own.
+    pub(super) async fn replace_labels(
         &self,
         saved: &SavedVolume,
         volume: &Volume,
-        overwrite: bool,
     ) -> Result<(), Failure> {
-        let Self { options, cluster, progress } = self;
-        self.unchanged(volume).await?;
-        let name = export_name(&saved.name)?;
-        let raw = |file| import::Options::raw(file, name, overwrite);
-        progress.next_copy();
-        let known = Some(cluster.reference(volume));
-        match &saved.image {
-            Image::File { path, .. } => {
-                import::write_file(&raw(path.clone()), known, cluster).await?;
-            }
-            Image::Backup(image) => {
-                let (raw, source) = (raw(options.source.clone()), import::Source::backup(image));
-                import::write(&raw, source, known, cluster).await?;
-            }
+        let wanted = &saved.settings.labels;
+        let removed = plain_labels(&volume.labels).filter(|(name, _)| !wanted.contains_key(*name));
+        let set = plain_labels(wanted).filter(|(name, it)| volume.labels.get(*name) != Some(it));
+        // Together, the old and the new labels could exceed the limit of one request.
+        let changes: [std::collections::BTreeMap<_, _>; 2] = [
+            removed.map(|(name, _)| (name.clone(), None)).collect(),
+            set.map(|(name, value)| (name.clone(), Some(value.clone()))).collect(),
+        ];
+        for labels in changes.into_iter().filter(|labels| !labels.is_empty()) {
+            let update = UpdateVolume { labels, ..UpdateVolume::default() };
+            self.cluster.update(&volume.name, update).await?;
         }
-        self.finish(saved, volume).await
+        Ok(())
     }
 
     /// Sets the schedule, the limits and the real description. An earlier schedule would take a
     /// snapshot of incomplete data, and earlier limits would slow the import.
-    async fn finish(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
+    pub(super) async fn finish(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
         let now = self.unchanged(volume).await?.volume;
         if let Some(schedule) = missing_schedule(saved, &now) {
             let snapshot_schedule = Some(schedule.to_owned());
@@ -394,61 +424,34 @@ impl Restore<'_> {
         Ok(())
     }
 
-    async fn content(&self, saved: &SavedVolume, volume: &Volume) -> Result<Content, Failure> {
-        let content = self.cluster.attach(volume).await?;
-        if claim::is_present(&content).await? {
-            return Ok(Content::Claimed);
-        }
-        Ok(if saved.equals(&content, self.progress).await? {
-            Content::Complete
-        } else if verify::is_zero(&content, 0, content.size()).await? {
-            Content::Empty
-        } else {
-            Content::Foreign
-        })
-    }
-
-    /// Completes a volume that an earlier restore has begun. Returns whether that was possible.
-    ///
-    /// A volume that the plan has hashed is not hashed again. Data that arrived since then is safe:
-    /// a complete volume is not written, and an import refuses a volume that is no longer empty.
-    async fn resume(
-        &self,
-        saved: &SavedVolume,
-        volume: &Volume,
-        planned: Content,
-    ) -> Result<bool, Failure> {
-        self.unchanged(volume).await?;
-        let is_hashed = planned != Content::Claimed;
-        let content = if is_hashed { planned } else { self.content(saved, volume).await? };
-        match content {
-            Content::Complete => self.finish(saved, volume).await.map(|()| true),
-            Content::Foreign => Ok(false),
-            Content::Claimed | Content::Empty => match self.fill(saved, volume, false).await {
-                // The import has no record of the data, for example on another machine.
-                Err(failure) if failure.kind() == Conflict => Ok(false),
-                filled => filled.map(|()| true),
-            },
-        }
-    }
-
     /// Fails if the volume was replaced, rolled back or completed. The plan can be hours old.
-    async fn unchanged(&self, then: &Volume) -> Result<VolumeDetails, Failure> {
+    pub(super) async fn unchanged(&self, then: &Volume) -> Result<VolumeDetails, Failure> {
         let now = self.cluster.details(&then.name).await?;
         now.filter(|now| is_unchanged(then, &now.volume)).ok_or_else(changed_meanwhile)
     }
+}
 
-    /// Fails unless the volume carries the claim of an import that no longer runs.
-    async fn require_abandoned_import(&self, volume: &Volume) -> Result<(), Failure> {
-        // An import that is still attached could complete after its claim was read.
-        let started_at = Instant::now();
-        while self.unchanged(volume).await?.attached.is_some_and(|clients| clients > 0) {
-            if started_at.elapsed() >= DETACH_TIMEOUT {
-                return Err(still_attached());
-            }
-            tokio::time::sleep(DETACH_INTERVAL).await;
+/// Leaves the volume in the best state after `failure`, and says which. After an outage, a repeated
+/// command can continue. Any other failure would recur, so the volume gets the content of `kept`.
+async fn give_up(
+    refill: &Refill<'_>,
+    was_whole: bool,
+    kept: Option<nbd_api::Snapshot>,
+    failure: Failure,
+) -> Failure {
+    let (writer, name) = (&refill.writer, &refill.writer.volume.name);
+    let ended = match kept {
+        _ if was_whole && !refill.has_changed => writer.end_fill(None).await,
+        Some(kept) if failure.kind() != Unavailable => writer.end_fill(Some(&kept.id)).await,
+        _ => Err(failure.clone()),
+    };
+    match ended {
+        Ok(_) => {
+            refill.tidy(was_whole && refill.has_changed).await;
+            failure.note(format!("{} has the content from before the restore", human::name(name)))
         }
-        let content = self.cluster.attach(volume).await?;
-        if claim::is_present(&content).await? { Ok(()) } else { Err(foreign_data()) }
+        // Another command has taken the volume.
+        Err(_) if failure.kind() == Conflict => failure,
+        Err(_) => fill::stays_unfinished(failure, name),
     }
 }

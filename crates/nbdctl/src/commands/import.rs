@@ -62,6 +62,10 @@ pub(crate) struct Args {
     #[arg(long)]
     overwrite: bool,
 
+    /// Import beside attached clients, and admit new ones. They see a partial image.
+    #[arg(long)]
+    allow_clients: bool,
+
     #[command(flatten)]
     common: CopyFlags,
 }
@@ -78,6 +82,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         create: args.create,
         size: args.size.map(ByteSize::bytes),
         overwrite: args.overwrite,
+        allow_clients: args.allow_clients,
         command_line: std::env::args_os().map(|it| it.to_string_lossy().into()).collect(),
         launcher: copying::launch_child,
     };

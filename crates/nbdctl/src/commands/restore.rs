@@ -17,8 +17,8 @@ use crate::human;
 /// Flags of `nbdctl restore`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-nbdctl verifies all data, and does so before it replaces a volume. Repeat the command to continue an
-interrupted restore. Attach no client to a volume before it is restored.
+nbdctl verifies all data that it reads. Clients wait until their volume is restored. Repeat the
+command to continue an interrupted restore.
 
 If a volume exists and differs from the backup, nbdctl changes nothing, and the exit code is 3.
 
@@ -48,9 +48,14 @@ pub(crate) struct Args {
     #[command(flatten)]
     choice: ChoiceFlags,
 
-    /// Replace existing volumes that differ from the backup. Their snapshots and schedules stay.
+    /// Replace existing volumes that differ from the backup. Their snapshots and schedules stay, and
+    /// the snapshot before-restore-TIME keeps their content.
     #[arg(long)]
     overwrite: bool,
+
+    /// Keep no snapshot of the content that is replaced.
+    #[arg(long, requires = "overwrite")]
+    discard_current: bool,
 
     /// Keep existing volumes, and restore only the others.
     #[arg(long, conflicts_with = "overwrite")]
@@ -105,6 +110,7 @@ async fn open(args: &Args) -> Result<Options, Failure> {
         new_name: args.new_name.clone(),
         choice: args.choice.get(),
         overwrite: args.overwrite,
+        discard_current: args.discard_current,
         skip_existing: args.skip_existing,
         allow_unfinished: args.allow_unfinished,
     };
@@ -115,7 +121,7 @@ async fn open(args: &Args) -> Result<Options, Failure> {
     Ok(options)
 }
 
-fn entry(Report { volume, id, is_kept, zeroed }: &Report, action: &str) -> Value {
+fn entry(Report { volume, id, is_kept, saved_as, zeroed }: &Report, action: &str) -> Value {
     let result = if *is_kept { "kept" } else { action };
-    json!({"volume": volume, "id": id, "result": result, "zeroed": zeroed})
+    json!({"volume": volume, "id": id, "result": result, "zeroed": zeroed, "saved_as": saved_as})
 }

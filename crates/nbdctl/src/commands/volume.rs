@@ -8,6 +8,7 @@
 //! - `offline`: lists the volumes in a data directory.
 //! - `copy`: makes a clone that shares no data.
 //! - `promote`: turns a standby into an ordinary volume.
+//! - `release`: opens an unfinished volume to clients.
 //! - `rules`: grants and revokes access.
 //! - `schedule`: parses `--snapshots`.
 //! - `set`: changes one volume, or all volumes with a label.
@@ -20,6 +21,7 @@ mod limits;
 mod naming;
 mod offline;
 mod promote;
+mod release;
 pub(super) mod rules;
 mod schedule;
 mod set;
@@ -28,8 +30,8 @@ use std::str::FromStr;
 
 use clap::{Subcommand, ValueEnum};
 use nbd_api::{
-    CopyKind, Fenced, ListedVolume, ResizeVolume, SnapshotUse, TraceVolume, Traced, UpdateVolume,
-    Volume, VolumeDetails,
+    CopyKind, Fenced, FillKind, HealthStatus, ListedVolume, ResizeVolume, SnapshotUse, TraceVolume,
+    Traced, UpdateVolume, Volume, VolumeDetails,
 };
 use nbd_service::{ByteSize, stderr};
 
@@ -41,7 +43,7 @@ use crate::data_dir::DataDirFlags;
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::labels::{self, Label, LabelChanges, Selector};
-use crate::output::{Cell, Column, CommandContext, Output, terminal};
+use crate::output::{Cell, Column, CommandContext, Output, Style, terminal};
 use crate::size::{MIB, bare_warning, parse_and_warn};
 
 /// Flags of `nbdctl volume`.
@@ -141,6 +143,18 @@ enum Command {
     #[command(after_help = promote::HELP)]
     Promote {
         /// The name of the standby.
+        name: String,
+        /// Keep the present content instead of the last complete round. It can mix two rounds.
+        #[arg(long)]
+        as_is: bool,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Give up a restore, import or copy, and let clients attach the volume as it is.
+    #[command(after_help = release::HELP)]
+    Release {
+        /// The name of the unfinished volume.
         name: String,
         /// Do not ask for confirmation.
         #[arg(long, short)]
@@ -330,10 +344,12 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Clones(command) => clones::run(context, command),
         Command::Rules(command) => rules::run(context, command),
         Command::Naming(command) => naming::run(context, command),
-        Command::Promote { name, yes } => {
+        Command::Promote { name, as_is, yes } => {
             api_flags.refuse_overrides(&[])?;
-            promote::run(context, &name, yes)
+            let promote = if as_is { promote::as_is } else { promote::run };
+            promote(context, &name, yes)
         }
+        Command::Release { name, yes } => release::run(context, &name, yes),
         Command::Fence { name } => fence(context, &name),
         Command::Trace { name, requests } => trace(context, &name, requests),
         Command::Rm { names, force, with_snapshots, when_unused, yes } => {
@@ -397,7 +413,13 @@ fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
         Cell::number(snapshots.count.into()),
         human::amount(snapshots.allocated).into(),
         labels::cell(&volume.labels),
-        health.map_or_else(Cell::none, shard::health),
+        // The trouble of a shard is more urgent than the state of one of its volumes.
+        match (health, &volume.fill) {
+            (Some(HealthStatus::Ok) | None, Some(fill)) if fill.kind != FillKind::Standby => {
+                Cell::new("unfinished", Style::Warn)
+            }
+            _ => health.map_or_else(Cell::none, shard::health),
+        },
         parent.as_ref().map_or_else(Cell::none, |it| clones::parent_word(it).into()),
     ]
 }
@@ -435,6 +457,7 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
     rows.extend([
         ("Hidden", hidden_lines(details.snapshots)),
         ("Overdue", remark(&details.schedule_overdue)),
+        ("State", remark(&volume.fill.as_ref().map(|fill| fill.kind.state().to_owned()))),
         ("Held by", remark(&details.holder)),
         ("Health", details.health.map(shard::health).into_iter().collect()),
         ("Reason", remark(&details.health_reason)),

@@ -9,6 +9,7 @@ mod control;
 mod copy;
 mod csi;
 mod docker;
+mod fills;
 mod growth;
 mod hostile;
 mod interop;

@@ -1,7 +1,8 @@
 //! `nbdctl mirror` and `nbdctl volume promote`, between two real clusters.
 
+mod guarded;
 mod long;
-mod site;
+pub(crate) mod site;
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -12,7 +13,7 @@ use nbd_testkit::process::{GroupGuard, Signal, send_signal};
 use nbd_testkit::{Fault, Network, wait_until};
 use serde_json::json;
 
-use self::site::{CHUNK, Site, mirrored};
+use self::site::{CHUNK, Site, mirrored, mirrored_with};
 use crate::support::gate::REQUEST;
 use crate::tls::https::flag;
 use crate::up::support::{exits, wait};
@@ -140,7 +141,7 @@ fn a_promotion_never_uses_an_unfinished_round() {
     b.write(&[0], 7);
     let own = b.read("ro");
     b.gate.pause(&mut a.mirror(&b, &["--overwrite"]), TAKE_SNAPSHOT, 2).unwrap().kill();
-    assert!(b.read("ro") != own);
+    assert!(b.present() != own);
     assert!(exits(&mut b.promotion(), 3).1.contains("volume rollback"));
 }
 
@@ -155,13 +156,14 @@ fn a_promotion_never_uses_the_round_of_an_earlier_source() {
     c.gate.pause(&mut c.mirror(&b, &["--overwrite"]), CHANGES, 0).unwrap().kill();
     // The only complete snapshot has data that `c` never had.
     assert!(exits(&mut b.promotion(), 3).1.contains("no complete copy"));
-    assert_eq!(b.read("ro")[0], 7);
+    assert_eq!(b.present()[0], 7);
 }
 
 #[test]
 fn an_unfinished_import_or_restore_is_not_mirrored() {
     let (a, b) = mirrored();
     let mut import = a.nbdctl(&["import", "-", "db", "--overwrite", "--format=raw"]);
+    import.arg("--allow-clients");
     let mut import = import.stdin(Stdio::piped()).spawn().unwrap();
     import.stdin.as_ref().unwrap().write_all(&vec![5; 1 << 19]).unwrap();
     wait_until("the claim", || a.read("ro").iter().rev().take(512).any(|byte| *byte != 0));
@@ -178,7 +180,7 @@ fn an_unfinished_import_or_restore_is_not_mirrored() {
 
 #[test]
 fn changes_to_a_standby_are_refused_or_kept() {
-    let (a, b) = mirrored();
+    let (a, b) = mirrored_with(false);
     b.write(&[5], 7);
     let own = b.read("ro");
     a.refuses(&b, "changed outside a round");
@@ -198,7 +200,7 @@ fn changes_to_a_standby_are_refused_or_kept() {
 
 #[test]
 fn a_write_just_before_a_round_continues_is_refused() {
-    let (a, b) = mirrored();
+    let (a, b) = mirrored_with(false);
     a.gate.pause(&mut a.mirror(&b, &[]), CHANGES, 0).unwrap().kill();
     wait_until("the end of the writer's connection", || {
         let sessions = b.api.get("/sessions");

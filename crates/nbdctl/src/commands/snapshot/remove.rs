@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 
 use nbd_api::Snapshot;
+use nbd_copy::standby;
+use nbd_service::stderr;
 
 use super::look_up;
 use crate::api::{Client, ListScope, requests};
@@ -32,7 +34,8 @@ Examples:
   nbdctl snapshot rm base@v1 --when-unused       # although it has clones
 
 Without these options, a snapshot with attached clients or with clones is not deleted, and the exit
-code is 3. The space of a deleted snapshot becomes free soon after.";
+code is 3. The last complete round of a standby needs --force too. The space of a deleted snapshot
+becomes free soon after.";
 
 pub(super) const PURGE_HELP: &str = "\
 Examples:
@@ -40,7 +43,8 @@ Examples:
   nbdctl volume set vol1 --snapshots none && nbdctl snapshot purge vol1 --yes
 
 A schedule stays, and takes new snapshots. Without --force or --when-unused, snapshots with clients
-or clones stay too, and the exit code is 3.";
+or clones stay too, and the exit code is 3. The last complete round of a standby always stays, and
+so does the previous content of an unfinished volume.";
 
 /// Deletes each named snapshot, and continues after a failure.
 pub(super) fn named(
@@ -60,7 +64,18 @@ pub(super) fn named(
 pub(super) fn all(mut context: CommandContext, volume: &str, flags: &Flags) -> Result<(), Failure> {
     let page = context.client.collect(&requests::snapshots(Some(volume)), ListScope::All)?;
     check_complete(&page.missing_shards)?;
-    let snapshots = page.items;
+    let mut snapshots = page.items;
+    let owner = context.client.ask(&requests::volume(volume))?;
+    let round = standby::last_round(&owner, &snapshots).map(|round| round.id.clone());
+    if let Some(id) = round.or_else(|| owner.fill?.snapshot) {
+        for needed in snapshots.extract_if(.., |snapshot| snapshot.id == id) {
+            let export = human::name(&needed.export);
+            stderr::print_line(&format!("note: {export} stays: it has the last whole content"));
+        }
+        if snapshots.is_empty() {
+            return Ok(());
+        }
+    }
     if snapshots.is_empty() {
         return context.out.print_message(&format!("{} has no snapshots", human::name(volume)));
     }

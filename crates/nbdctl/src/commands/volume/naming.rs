@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use nbd_api::{DeletedVolume, RenameVolume, UndeleteVolume, Volume};
+use nbd_service::stderr;
 
 use crate::api::{Client, ListScope, requests};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};

@@ -1,6 +1,8 @@
 //! `nbdctl volume promote`: turns a standby into an ordinary volume.
 
-use nbd_api::{RollbackVolume, RolledBack, STANDBY_OF_LABEL, Snapshot, Timestamp, VolumeDetails};
+use nbd_api::{
+    RollbackVolume, RolledBack, STANDBY_OF_LABEL, Snapshot, Timestamp, Volume, VolumeDetails,
+};
 use nbd_copy::standby;
 use serde_json::json;
 
@@ -15,7 +17,8 @@ Example:
 
 The volume gets the content of the last round that `nbdctl mirror` has completed. Its clients are
 disconnected, and running mirrors end. The source's cluster need not answer. A repeated command
-changes no data. If the volume is no standby, or has no complete round, the exit code is 3.";
+changes no data. If the volume is no standby, or has no complete round, the exit code is 3.
+--as-is promotes a standby without a complete round.";
 
 /// A running mirror can replace the chosen snapshot, but only once in each round.
 const ATTEMPTS: usize = 3;
@@ -56,9 +59,43 @@ pub(super) fn run(mut context: CommandContext, name: &str, yes: bool) -> Result<
     context.out.print_message(&format!("The snapshot {saved} has its previous content."))
 }
 
+/// Promotes the present content.
+pub(super) fn as_is(mut context: CommandContext, name: &str, yes: bool) -> Result<(), Failure> {
+    let (volume, shown) = (context.client.ask(&requests::volume(name))?, human::name(name));
+    if standby::source_of(&volume).is_none() {
+        return Err(no_standby(&volume));
+    }
+    terminal::confirm(&format!("Promote {shown} with content that can mix two rounds?"), yes)?;
+    // The label goes first. Without the fill, it would let the next round take the volume again.
+    context.client.send(&requests::update_volume(name, &standby::remove_labels()))?;
+    match &volume.fill {
+        Some(fill) => drop(context.client.send(&super::release::request(name, fill))?),
+        None => drop(context.client.send(&requests::fence_volume(name))?),
+    }
+    if context.out.is_json() {
+        let report = json!({
+            "volume": name,
+            "snapshot": null,
+            "time": null,
+            "age_seconds": null,
+            "saved_as": null,
+            "repeated": false,
+        });
+        return context.out.print(&format!("{report}\n"));
+    }
+    context.out.print_message(&format!("{shown} promoted, with its present content"))
+}
+
+fn no_standby(volume: &Volume) -> Failure {
+    let state = volume.fill.as_ref().map(|fill| format!("but an {}", fill.kind.state()));
+    let state = state.unwrap_or_else(|| "so clients can use it".to_owned());
+    Failure::new(CONFLICT, format!("{} is no standby, {state}", human::name(&volume.name)))
+        .hint("name the cluster of the standby with --config or --server")
+}
+
 fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure> {
     let VolumeDetails { volume, parent, .. } = client.ask(&requests::volume_details(name))?;
-    let (mut snapshots, shown) = (snapshots(client, name)?, human::name(name));
+    let (snapshots, shown) = (snapshots(client, name)?, human::name(name));
     let remove_labels = requests::update_volume(name, &standby::remove_labels());
     if standby::source_of(&volume).is_none() {
         if volume.labels.contains_key(STANDBY_OF_LABEL) {
@@ -66,19 +103,15 @@ fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure>
         }
         let snapshot = parent
             .and_then(|parent| snapshots.into_iter().find(|it| it.id == parent.id))
-            .filter(|it| standby::content_time(it).is_some())
-            .ok_or_else(|| {
-                Failure::new(CONFLICT, format!("{shown} is no standby, so clients can use it"))
-                    .hint("name the cluster of the standby with --config or --server")
-            })?;
+            .filter(|it| standby::content_time(it).is_some() && volume.fill.is_none())
+            .ok_or_else(|| no_standby(&volume))?;
         return Ok(Promotion { snapshot, saved_as: None, repeated: true });
     }
-    // A volume keeps the snapshot of an earlier promotion, however old it gets.
-    snapshots.retain(|it| standby::is_of_source(&volume, it));
-    let snapshot = standby::newest_complete(&snapshots).cloned().ok_or_else(|| {
+    let snapshot = standby::last_round(&volume, &snapshots).cloned().ok_or_else(|| {
         Failure::new(CONFLICT, format!("the standby {shown} has no complete copy"))
             .hint("let `nbdctl mirror` finish a round, or restore a backup")
             .hint("after --overwrite, `nbdctl volume rollback` to before-mirror-TIME undoes it")
+            .hint("--as-is promotes the present content, which can mix two rounds")
     })?;
     let time = human::moment(Timestamp::now(), standby::content_time(&snapshot));
     terminal::confirm(&format!("Promote {shown} with the data of {time}?"), yes)?;

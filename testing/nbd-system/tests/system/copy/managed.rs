@@ -286,7 +286,7 @@ mod long {
         let image = fs::OpenOptions::new().write(true).open(&file).unwrap();
         let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
         rustix::fs::fallocate(&image, flags, 2 << 20, 1 << 20).unwrap();
-        let arguments = ["import", file.to_str().unwrap(), "vol1", "--create"];
+        let arguments = ["import", file.to_str().unwrap(), "vol1", "--create", "--allow-clients"];
         fixture.interrupted(&arguments, &fixture.path("state/cinderblock"), 8 << 20);
         let mut change = Command::new(tools::tool("qemu-io").unwrap());
         change.args(["-f", "raw"]);

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::site::{CHUNK, Site, mirrored};
+use super::site::{CHUNK, Site, mirrored_with};
 use crate::support::gate::{CHANGE, RESPONSE};
 
 /// Changes and shrinks the source, so that the next round has all steps. Returns the content
@@ -23,7 +23,16 @@ fn newest_complete(standby: &Site) -> Vec<u8> {
 
 #[test]
 fn a_kill_at_each_step_leaves_a_complete_snapshot() {
-    let (a, b) = mirrored();
+    kill_at_each_step(true);
+}
+
+#[test]
+fn without_a_fill_a_kill_at_each_step_leaves_a_complete_snapshot() {
+    kill_at_each_step(false);
+}
+
+fn kill_at_each_step(has_fill: bool) {
+    let (a, b) = mirrored_with(has_fill);
     for step in 0..100 {
         let states = change(&a, step);
         let Some(mirror) = b.gate.pause(&mut a.mirror(&b, &[]), CHANGE, step.into()) else {
@@ -42,7 +51,16 @@ fn a_kill_at_each_step_leaves_a_complete_snapshot() {
 
 #[test]
 fn a_promotion_at_each_step_ends_the_round() {
-    let (a, b) = mirrored();
+    promote_at_each_step(true);
+}
+
+#[test]
+fn without_a_fill_a_promotion_at_each_step_ends_the_round() {
+    promote_at_each_step(false);
+}
+
+fn promote_at_each_step(has_fill: bool) {
+    let (a, b) = mirrored_with(has_fill);
     // The round attaches the standby between these responses.
     let attaching = (6..11).map(|skip| (RESPONSE, skip));
     for (step, (text, skip)) in (0..120).zip(attaching.chain((0..).map(|skip| (CHANGE, skip)))) {
@@ -68,7 +86,16 @@ fn a_promotion_at_each_step_ends_the_round() {
 
 #[test]
 fn a_mirror_that_is_replaced_at_each_step_does_no_harm() {
-    let (a, b) = mirrored();
+    replace_at_each_step(true);
+}
+
+#[test]
+fn without_a_fill_a_mirror_that_is_replaced_at_each_step_does_no_harm() {
+    replace_at_each_step(false);
+}
+
+fn replace_at_each_step(has_fill: bool) {
+    let (a, b) = mirrored_with(has_fill);
     for step in 0..50 {
         change(&a, 2 * step);
         let Some(mirror) = b.gate.pause(&mut a.mirror(&b, &[]), CHANGE, step.into()) else {

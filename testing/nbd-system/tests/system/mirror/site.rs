@@ -1,4 +1,4 @@
-//! One of the clusters of a mirror. Its volume is named `db`.
+//! A cluster whose control API is behind a gate. Its volume is named `db`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,18 +10,24 @@ use serde_json::{Value, json};
 use crate::support::gate::Gate;
 use crate::up::support::exits;
 
-pub(super) const CHUNK: u64 = 64 << 10;
+pub(crate) const CHUNK: u64 = 64 << 10;
 
-pub(super) struct Site {
-    pub(super) api: Snapshots,
-    pub(super) cluster: Cluster,
-    pub(super) gate: Gate,
-    pub(super) config: PathBuf,
+pub(crate) struct Site {
+    pub(crate) api: Snapshots,
+    pub(crate) cluster: Cluster,
+    pub(crate) gate: Gate,
+    pub(crate) config: PathBuf,
 }
 
 /// A source with data in the chunks 0 and 15 of 16, and a cluster with its standby.
-pub(super) fn mirrored() -> (Site, Site) {
+pub(crate) fn mirrored() -> (Site, Site) {
+    mirrored_with(true)
+}
+
+/// Without a fill, only labels make the standby, as below format level 7.
+pub(crate) fn mirrored_with(has_fill: bool) -> (Site, Site) {
     let (a, b) = (Site::start(), Site::start());
+    b.gate.hide_fills(!has_fill);
     a.api.create_volume("db", 16 * CHUNK);
     a.write(&[0, 15], 1);
     assert!(a.round(&b, &[])["base"].is_null());
@@ -29,8 +35,11 @@ pub(super) fn mirrored() -> (Site, Site) {
 }
 
 impl Site {
-    pub(super) fn start() -> Self {
-        let cluster = Cluster::start();
+    pub(crate) fn start() -> Self {
+        Self::of(Cluster::start())
+    }
+
+    pub(crate) fn of(cluster: Cluster) -> Self {
         let api = Snapshots::of(&cluster);
         let gate = Gate::new(api.control().http_address());
         let site = Self { config: cluster.directory().join("nbdctl.toml"), api, cluster, gate };
@@ -38,22 +47,45 @@ impl Site {
         site
     }
 
-    pub(super) fn nbd_port(&self) -> u16 {
+    pub(crate) fn nbd_port(&self) -> u16 {
         self.cluster.front().nbd_address().1
     }
 
-    pub(super) fn configure(&self, api: u16, nbd: u16, more: &str) {
+    pub(crate) fn configure(&self, api: u16, nbd: u16, more: &str) {
         let text = format!("server = 'http://127.0.0.1:{api}'\nnbd = '127.0.0.1:{nbd}'\n{more}");
         fs::write(&self.config, text).unwrap();
     }
 
-    pub(super) fn nbdctl(&self, arguments: &[&str]) -> Command {
+    pub(crate) fn nbdctl(&self, arguments: &[&str]) -> Command {
         let mut command = nbdctl();
         command.args(arguments).arg("--config").arg(&self.config);
+        command.env("XDG_STATE_HOME", self.cluster.directory().join("state"));
+        command.current_dir(self.cluster.directory());
         command
     }
 
-    pub(super) fn mirror(&self, to: &Self, flags: &[&str]) -> Command {
+    pub(crate) fn command(&self, line: &str) -> Command {
+        self.nbdctl(&Vec::from_iter(line.split(' ')))
+    }
+
+    /// Runs a command that must exit with `code` and print `text`. Returns its standard output.
+    #[track_caller]
+    pub(crate) fn run(&self, line: &str, code: i32, text: &str) -> String {
+        let (output, messages) = exits(&mut self.command(line), code);
+        let output = String::from_utf8_lossy(&output).into_owned();
+        assert!(output.contains(text) || messages.contains(text), "{line}: {output}{messages}");
+        output
+    }
+
+    /// The kinds of the warnings that name `db`.
+    pub(crate) fn warnings(&self) -> Vec<Value> {
+        let health = self.api.get("/cluster/health");
+        let all = health["warnings"].as_array().unwrap().iter();
+        let about_db = all.filter(|it| it["message"].as_str().unwrap().contains("\"db\""));
+        about_db.map(|it| it["kind"].clone()).collect()
+    }
+
+    pub(crate) fn mirror(&self, to: &Self, flags: &[&str]) -> Command {
         let mut command = self.nbdctl(&["mirror", "db"]);
         command.arg("--to").arg(&to.config).args(flags);
         command
@@ -61,7 +93,7 @@ impl Site {
 
     /// Runs a round, checks that both volumes are equal, and returns the report.
     #[track_caller]
-    pub(super) fn round(&self, to: &Self, flags: &[&str]) -> Value {
+    pub(crate) fn round(&self, to: &Self, flags: &[&str]) -> Value {
         let (report, _) = exits(self.mirror(to, flags).arg("--json"), 0);
         assert!(to.read("ro") == self.read("ro"), "the standby differs");
         serde_json::from_slice(&report).unwrap()
@@ -69,25 +101,25 @@ impl Site {
 
     /// Runs a round that must end with a conflict, and must not change the data of `to`.
     #[track_caller]
-    pub(super) fn refuses(&self, to: &Self, reason: &str) {
+    pub(crate) fn refuses(&self, to: &Self, reason: &str) {
         let before = to.read("ro");
         let (_, errors) = exits(&mut self.mirror(to, &[]), 3);
         assert!(errors.contains(reason), "{errors}");
         assert!(to.read("ro") == before, "the refused round has written");
     }
 
-    pub(super) fn promotion(&self) -> Command {
+    pub(crate) fn promotion(&self) -> Command {
         self.nbdctl(&["volume", "promote", "db", "--json"])
     }
 
     #[track_caller]
-    pub(super) fn promote(&self) -> Value {
+    pub(crate) fn promote(&self) -> Value {
         serde_json::from_slice(&exits(&mut self.promotion(), 0).0).unwrap()
     }
 
     /// Writes the first block of these chunks.
     #[track_caller]
-    pub(super) fn write(&self, chunks: &[u64], byte: u8) {
+    pub(crate) fn write(&self, chunks: &[u64], byte: u8) {
         let mut client = self.cluster.front().connect("db").unwrap();
         chunks.iter().for_each(|chunk| client.write(chunk * CHUNK, &[byte; 4096]).unwrap());
         client.disconnect().unwrap();
@@ -95,40 +127,49 @@ impl Site {
 
     /// The content of a snapshot, or with `ro` of the volume.
     #[track_caller]
-    pub(super) fn read(&self, suffix: &str) -> Vec<u8> {
+    pub(crate) fn read(&self, suffix: &str) -> Vec<u8> {
         let mut client = self.cluster.front().connect(&format!("db@{suffix}")).unwrap();
         let content = client.read(0, usize::try_from(client.size()).unwrap()).unwrap();
         client.disconnect().unwrap();
         content
     }
 
-    pub(super) fn resize(&self, size: u64) {
+    /// What a standby holds now, even during a round.
+    #[track_caller]
+    pub(crate) fn present(&self) -> Vec<u8> {
+        self.api.create("db", "present");
+        let content = self.read("present");
+        self.run("snapshot rm db@present --force", 0, "");
+        content
+    }
+
+    pub(crate) fn resize(&self, size: u64) {
         let body = json!({"size": size, "force": true}).to_string();
         let response = self.api.control().send("POST", "/api/v1/volumes/db/resize", &[], &body);
         assert_eq!(response.status, 200, "{}", response.body);
     }
 
-    pub(super) fn fence(&self) {
+    pub(crate) fn fence(&self) {
         exits(&mut self.nbdctl(&["volume", "fence", "db"]), 0);
     }
 
-    pub(super) fn labels(&self) -> Value {
+    pub(crate) fn labels(&self) -> Value {
         self.api.get("/volumes/db")["labels"].take()
     }
 
     /// Oldest first.
-    pub(super) fn snapshots(&self) -> Vec<Value> {
+    pub(crate) fn snapshots(&self) -> Vec<Value> {
         let mut page = self.api.get("/volumes/db/snapshots?limit=1000");
         serde_json::from_value(page["items"].take()).unwrap()
     }
 
     /// Waits until no session is left. A mirror deletes no snapshot that has one.
-    pub(super) fn wait_idle(&self) {
+    pub(crate) fn wait_idle(&self) {
         wait_until("the end of all sessions", || self.api.get("/sessions")["items"] == json!([]));
     }
 
     /// Deletes the newest snapshot, and takes one with the same name and labels.
-    pub(super) fn replace_snapshot(&self) {
+    pub(crate) fn replace_snapshot(&self) {
         let old = self.snapshots().pop().unwrap();
         self.api.delete(old["id"].as_str().unwrap());
         let body = json!({"name": old["name"], "labels": old["labels"]}).to_string();

@@ -23,7 +23,6 @@ fn a_restore_keeps_the_rules_of_an_existing_volume() {
     site.run("shop", "volume grant shop/db lab --write");
     assert!(copy("restore", 0).contains("equals the backup"));
 
-    // A volume without snapshots is created anew, and one with snapshots is overwritten.
     for snapshot in ["monday", "friday"] {
         site.run("shop", "volume label shop/db a=new");
         copy("restore --overwrite", 0);

@@ -251,7 +251,7 @@ fn interrupted_backups_and_restores_continue() {
     for keeps_journal in [true, false] {
         exits(&mut site.up.nbdctl(&["volume", "rm", "a", "large", "--force"]), 0);
         site.interrupt("restore b");
-        assert!(site.list()[1]["description"].as_str().unwrap().starts_with("Do not use"));
+        assert_eq!(site.list()[1]["fill"]["kind"], "restore");
         if !keeps_journal {
             fs::remove_dir_all(site.path("state")).unwrap();
         }

@@ -71,7 +71,7 @@ fn with_killed_copy() -> (Site, Vec<u8>) {
 #[test]
 fn a_killed_copy_is_completed_from_the_same_snapshot() {
     let (site, data) = with_killed_copy();
-    assert!(site.show("copy")["description"].as_str().unwrap().starts_with("Do not use"));
+    assert_eq!(site.show("copy")["fill"]["kind"], "copy");
     site.run(&format!("repo init {0}/r --key-file {0}/key", site.path("").display()));
     site.copy("backup r copy", 3, &["it is an unfinished copy"]);
     site.run("snapshot create db monday");

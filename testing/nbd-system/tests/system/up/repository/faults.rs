@@ -87,6 +87,8 @@ fn damage_fails_a_restore_unless_zeroes_are_allowed() {
     let data = noise(1, 8 * CHUNK);
     let site = start(&data);
     site.report("backup r");
+    // With the base, a restore would need no pack.
+    site.run("snapshot purge db --force");
     site.run("volume set db --description=changed");
     let pack = site.objects("packs").remove(0);
     let intact = fs::read(&pack).unwrap();
@@ -103,7 +105,7 @@ fn damage_fails_a_restore_unless_zeroes_are_allowed() {
     assert_eq!(site.list()[0]["description"], "changed");
 
     site.copy("restore r db --as new", 1, &["--zero-damaged"]);
-    assert!(site.list()[1]["description"].as_str().unwrap().starts_with("Do not use"));
+    assert_eq!(site.list()[1]["fill"]["kind"], "restore");
     let report = site.report("restore r db --as new --zero-damaged");
     assert_eq!(report["zeroed"], serde_json::json!([{"offset": 3 * CHUNK, "length": CHUNK}]));
     let mut expected = data.clone();
@@ -151,7 +153,7 @@ fn a_full_disk_leaves_no_backup() {
 }
 
 #[test]
-fn a_lost_message_around_the_deletion_costs_no_setting_of_the_volume() {
+fn a_lost_message_costs_no_setting_of_the_volume() {
     let data = noise(1, CHUNK);
     let site = start(&data);
     site.report("backup r");
@@ -164,7 +166,7 @@ fn a_lost_message_around_the_deletion_costs_no_setting_of_the_volume() {
     restore.args(["restore", "r", "--overwrite"]).arg(format!("--nbd=127.0.0.1:{}", site.up.nbd));
     restore.arg(format!("--server=127.0.0.1:{}", gate.port)).current_dir(site.path(""));
     restore.env("XDG_STATE_HOME", site.path("state"));
-    for message in ["DELETE /", "HTTP/1.1 204", "POST /api/v1/volumes ", "HTTP/1.1 201"] {
+    for message in ["/fill ", "PATCH /", "/release ", "DELETE /", "HTTP/1.1 204"] {
         site.run("volume set db --description=changed");
         let (code, errors) = gate.pause(&mut restore, message, 0).expect(message).lose();
         assert_eq!(code, 0, "{message}: {errors}");

@@ -1,0 +1,188 @@
+//! Gives an existing volume the content of a backup, under a fill.
+//!
+//! The entry that begins the fill also takes a snapshot. That snapshot keeps the previous content,
+//! and shows what has changed since the base of a backup. Only these chunks are read and written.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nbd_api::{ChangedRange, RangeKind, Snapshot};
+use nbd_api_client::requests;
+
+use super::saved::{Image, SavedVolume};
+use super::volume::Restore;
+use crate::backup_image::Base;
+use crate::difference::{Comparison, Difference, Ranges};
+use crate::endpoint::Endpoint;
+use crate::engine::{CopyState, Planner};
+use crate::failure::Failure;
+use crate::failure::FailureKind::{Conflict, NotAllowed, Other};
+use crate::managed::DETACH_INTERVAL;
+use crate::writer::Writer;
+use crate::{human, verify};
+
+/// Begins the name of the snapshot that a resumed restore takes only to list changes.
+pub(super) const TEMPORARY: &str = "restore-unfinished";
+
+/// How long to wait for space. The next checkpoint frees what was deleted just before.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One run on one volume.
+pub(super) struct Refill<'a> {
+    restore: &'a Restore<'a>,
+    saved: &'a SavedVolume,
+    pub(super) writer: Writer<'a>,
+    /// The content at the start of this run.
+    present: Snapshot,
+    /// Whether `present` goes before the first write.
+    drops_present: bool,
+    /// The other snapshots of the volume, oldest first.
+    others: Vec<Snapshot>,
+    /// Whether this run may have changed the volume.
+    pub(super) has_changed: bool,
+}
+
+fn range_of(changed: &ChangedRange) -> std::ops::Range<u64> {
+    changed.offset..changed.offset + changed.length
+}
+
+impl<'a> Refill<'a> {
+    /// `name` is the snapshot that the fill has begun with.
+    pub(super) fn new(
+        restore: &'a Restore<'a>,
+        saved: &'a SavedVolume,
+        writer: Writer<'a>,
+        mut snapshots: Vec<Snapshot>,
+        (name, drops_present): (&str, bool),
+    ) -> Result<Self, Failure> {
+        let position = snapshots.iter().position(|it| it.name == name).ok_or_else(|| {
+            Failure::new(Conflict, format!("the snapshot {name} was deleted during the restore"))
+        })?;
+        let (present, others) = (snapshots.remove(position), snapshots);
+        Ok(Self { restore, saved, writer, present, drops_present, others, has_changed: false })
+    }
+
+    /// Writes what differs. Returns a snapshot instead if that has the backup's content, and
+    /// `may_roll_back` is set. The end of the fill must then give the volume that content.
+    pub(super) async fn run(&mut self, may_roll_back: bool) -> Result<Option<Snapshot>, Failure> {
+        let Restore { cluster, progress, .. } = *self.restore;
+        let (size, mut source) = (self.saved.size, self.saved.open()?);
+        let mut ranges = Ranges::up_to(size);
+        if let (Some(base), Image::Backup(image)) = (self.base().await?, &self.saved.image) {
+            let changes = cluster.all_changes(&self.present, Some(&base.snapshot)).await?;
+            let is_exact = base.differences.is_empty() && base.snapshot.size == size;
+            if is_exact && may_roll_back && (!changes.is_empty() || self.present.size != size) {
+                if cluster.options.verify {
+                    let content = cluster.attach_snapshot(&base.snapshot).await?;
+                    verify::require_equal(&source, &content, progress).await?;
+                }
+                return Ok(Some(base.snapshot));
+            }
+            // The list of changes ends at the volume's size, and the base may have data beyond it.
+            let beyond = self.present.size..base.snapshot.size;
+            let all = changes.iter().map(range_of).chain(base.differences).chain([beyond]);
+            ranges = all.map(|range| range.start..range.end.min(size)).collect();
+            source = Endpoint::Backup(image.scattered());
+        }
+        let steps = self.plan(&source, ranges).await?;
+        if self.drops_present {
+            cluster.delete_snapshot(&self.present, true).await?;
+        }
+        if self.present.size != size {
+            self.has_changed = true;
+            self.writer.resize(size, Some(self.present.size)).await?;
+        }
+        for ranges in &steps {
+            let comparison = self.comparison(&source);
+            let corrected = comparison.correct(ranges).await;
+            self.has_changed |= comparison.has_written();
+            corrected?;
+        }
+        if cluster.options.verify {
+            verify::require_equal(&self.saved.open()?, &self.writer.endpoint, progress).await?;
+        }
+        Ok(None)
+    }
+
+    /// Deletes the snapshots that have served their purpose. `keeps_present` spares that of this
+    /// run.
+    pub(super) async fn tidy(&self, keeps_present: bool) {
+        let left = self.others.iter().filter(|snapshot| snapshot.name.starts_with(TEMPORARY));
+        for snapshot in left.chain((!keeps_present).then_some(&self.present)) {
+            self.restore.cluster.discard(snapshot, false).await;
+        }
+    }
+
+    /// A snapshot of the volume whose differences from the backup are known.
+    async fn base(&self) -> Result<Option<Base>, Failure> {
+        let Image::Backup(image) = &self.saved.image else { return Ok(None) };
+        if self.others.is_empty() {
+            return Ok(None);
+        }
+        match self.restore.cluster.ask(requests::cluster()).await {
+            Ok(about) => image.base(&about.id.unwrap_or_default(), &self.others).await,
+            // The token of a project does not see the cluster.
+            Err(failure) if failure.kind() == NotAllowed => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn comparison(&self, source: &Endpoint) -> Comparison {
+        let (target, progress) = (self.writer.endpoint.clone(), Arc::clone(self.restore.progress));
+        Comparison::new(&Arc::new(CopyState::new(target, progress, false)), source)
+    }
+
+    /// The ranges to correct, in their order. Fails if they do not fit, or if a damaged backup
+    /// would cost content that no snapshot keeps. Writes nothing.
+    async fn plan(&self, source: &Endpoint, ranges: Ranges) -> Result<Vec<Ranges>, Failure> {
+        let free = self.writer.confirm().await?.writable.unwrap_or(u64::MAX);
+        let is_last_copy = self.drops_present && !self.present.name.starts_with(TEMPORARY);
+        if !is_last_copy && data_bytes(source, &ranges).await? <= free {
+            return Ok(vec![ranges]);
+        }
+        let difference = self.comparison(source).find(&ranges).await?;
+        self.require_space(self.needed_bytes(&difference).await?).await?;
+        // Zeroes come first, because they free space.
+        Ok(vec![difference.zeroes, difference.data])
+    }
+
+    /// Each written chunk needs new space, unless no snapshot shares its present one.
+    async fn needed_bytes(&self, Difference { data, zeroes }: &Difference) -> Result<u64, Failure> {
+        if !self.drops_present || data.bytes() == 0 {
+            return Ok(data.chunk_bytes());
+        }
+        let changes = self.restore.cluster.all_changes(&self.present, self.others.last()).await?;
+        let own = changes.iter().filter(|range| range.kind == RangeKind::Data).map(range_of);
+        let changed = Ranges::from_iter(data.iter().chain(zeroes.iter()));
+        Ok(data.chunk_bytes().saturating_sub(changed.common_chunk_bytes(&own.collect())))
+    }
+
+    async fn require_space(&self, needed: u64) -> Result<(), Failure> {
+        let started_at = Instant::now();
+        while let Some(free) = self.writer.confirm().await?.writable.filter(|it| *it < needed) {
+            if started_at.elapsed() >= SPACE_TIMEOUT {
+                let (needed, free) = (human::amount(needed), human::amount(free));
+                let message = format!("the restore needs {needed} of space, but {free} are free");
+                let hint = match self.drops_present {
+                    true => "delete snapshots or volumes, or enlarge the disks",
+                    false => "free some space, or give up the present content: --discard-current",
+                };
+                return Err(Failure::new(Other, message).hint(hint));
+            }
+            tokio::time::sleep(5 * DETACH_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+/// The most space that writing `ranges` of `source` can need. Reads no data.
+async fn data_bytes(source: &Endpoint, ranges: &Ranges) -> Result<u64, Failure> {
+    let mut data = Vec::new();
+    for range in ranges.iter() {
+        let mut planner = Planner::new(source.clone(), range.start, range.end);
+        while let Some(piece) = planner.next().await? {
+            data.extend((!piece.zero).then_some(piece.offset..piece.offset + piece.len));
+        }
+    }
+    Ok(Ranges::from_iter(data).chunk_bytes())
+}

@@ -1,0 +1,67 @@
+//! `nbdctl import` and `nbdctl volume clone --copy`.
+
+use std::fs;
+
+use nbd_testkit::noise;
+
+use super::{RELEASE, start};
+use crate::mirror::site::Site;
+
+#[test]
+fn an_unfinished_import_is_kept_from_clients_and_from_copies() {
+    let (site, other, image) = (start(16), Site::start(), noise(9, 1 << 20));
+    fs::write(site.cluster.directory().join("image"), &image).unwrap();
+    site.run("import image db", 3, "holds data");
+    let client = site.cluster.front().connect("db").unwrap();
+    site.run("import image db --overwrite", 3, "--allow-clients");
+    client.disconnect().unwrap();
+
+    site.gate.pause(&mut site.command("import image db --overwrite"), RELEASE, 0).unwrap().kill();
+    site.assert_unfinished();
+    site.run("backup r", 0, "skipping db: its import is unfinished");
+    site.run("export db copy", 3, "an import into db has not finished");
+    site.run("snapshot create db half", 3, "has not finished");
+    site.run("volume clone db half", 3, "has not finished");
+    let (_, refusal) = crate::up::support::exits(&mut site.mirror(&other, &[]), 3);
+    assert!(refusal.contains("an import into db has not finished"), "{refusal}");
+    fs::write(site.cluster.directory().join("other"), [1; 512]).unwrap();
+    site.run("import other db", 3, "holds data of an unfinished import");
+
+    site.run("import image db", 0, "resuming");
+    assert!(site.read("ro") == image && site.warnings().is_empty());
+}
+
+#[test]
+fn a_new_volume_admits_no_client_before_its_copy_ends() {
+    let site = start(16);
+    let data = site.read("ro");
+    site.run("export db image", 0, "");
+    site.wait_idle();
+    site.run("volume rename db original", 0, "");
+    for line in ["import image db --create", "volume clone original db --copy"] {
+        // The first run ends as soon as the volume exists.
+        site.pause_after_fill(site.command(line)).kill();
+        site.assert_unfinished();
+        site.gate.pause(&mut site.command(line), RELEASE, 0).unwrap().kill();
+        site.assert_unfinished();
+        site.run(line, 0, "");
+        assert!(site.read("ro") == data);
+        site.api.delete_volume("db");
+    }
+}
+
+#[test]
+fn a_release_accepts_the_content_and_ends_the_copy() {
+    let site = start(16);
+    fs::write(site.cluster.directory().join("image"), [1; 512]).unwrap();
+    // The import holds the volume, and has written nothing.
+    let before = site.read("ro");
+    let import = site.command("import image db --overwrite");
+    let import = site.pause_after_fill(import);
+    site.assert_unfinished();
+    for _ in 0..2 {
+        site.run("volume release db", 0, "admits clients");
+    }
+    assert_eq!(import.finish().0, 3);
+    assert!(site.read("ro") == before);
+}

@@ -1,0 +1,236 @@
+//! `nbdctl restore`, above all with `--overwrite`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use nbd_testkit::{Cluster, tools};
+use serde_json::{Value, json};
+
+use super::{RELEASE, prepare, start};
+use crate::mirror::site::{CHUNK, Site};
+use crate::support::gate::CHANGE;
+use crate::support::small_disk::SmallDisk;
+
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
+impl Site {
+    /// The largest pack of the repository.
+    fn pack(&self) -> PathBuf {
+        let files = files_below(&self.cluster.directory().join("r")).into_iter();
+        files.max_by_key(|path| path.metadata().unwrap().len()).unwrap()
+    }
+
+    /// Makes a backup, and returns its id and its content.
+    fn back_up(&self) -> (String, Vec<u8>) {
+        let backup =
+            (self.report("backup r db")["id"].as_str().unwrap().to_owned(), self.read("ro"));
+        self.wait_idle();
+        backup
+    }
+
+    fn snapshot_names(&self) -> Vec<String> {
+        self.snapshots().iter().map(|it| it["name"].as_str().unwrap().to_owned()).collect()
+    }
+
+    #[track_caller]
+    fn saved(&self, report: &Value) -> Vec<u8> {
+        let name = report["saved_as"].as_str().unwrap();
+        assert!(name.starts_with("before-restore-"), "{name}");
+        self.read(name)
+    }
+}
+
+#[test]
+fn a_replaced_content_stays_in_a_snapshot_unless_it_is_discarded() {
+    for has_fill in [true, false] {
+        let site = start(16);
+        site.gate.hide_fills(!has_fill);
+        let (_, backup) = site.back_up();
+        site.run("backup images", 0, "");
+        let id = site.api.get("/volumes/db")["id"].clone();
+        for source in ["r", "images"] {
+            site.run("snapshot purge db --force", 0, "");
+            site.scribble(3..5, 2);
+            site.resize(20 * CHUNK);
+            let newer = site.read("ro");
+            let report = site.report(&format!("restore {source} --overwrite"));
+            assert!(site.read("ro") == backup && site.saved(&report) == newer);
+            assert_eq!(site.report(&format!("restore {source} --overwrite"))["result"], "kept");
+            site.scribble(3..5, 3);
+            let line = format!("restore {source} --overwrite --discard-current --verify");
+            assert!(site.report(&line)["saved_as"].is_null() && site.read("ro") == backup);
+            assert_eq!(site.snapshot_names(), [report["saved_as"].as_str().unwrap()]);
+        }
+        assert_eq!(site.api.get("/volumes/db")["id"], id, "a restore deletes no volume");
+    }
+}
+
+#[test]
+fn a_damaged_backup_leaves_the_volume_as_it_was() {
+    let site = start(512);
+    site.back_up();
+    site.run("snapshot purge db --force", 0, "");
+    site.scribble(0..512, 2);
+    site.run("volume set db --description=newer", 0, "");
+    let (newer, pack) = (site.read("ro"), site.pack());
+    // The restore has written most of the volume when it meets the end of the pack.
+    let mut bytes = fs::read(&pack).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&pack, bytes).unwrap();
+    for flags in ["--overwrite --discard-current", "--overwrite"] {
+        site.wait_idle();
+        site.run(&format!("restore r {flags}"), 1, "has the content from before the restore");
+        assert!(site.read("ro") == newer, "{flags}");
+        assert_eq!(site.api.get("/volumes/db")["description"], "newer");
+    }
+}
+
+#[test]
+fn a_restore_moves_only_the_chunks_that_differ() {
+    let site = start(64);
+    let first_pack = {
+        site.back_up();
+        site.pack()
+    };
+    site.scribble(1..3, 2);
+    let (older_id, older) = site.back_up();
+    site.scribble(1..2, 3);
+    let (_, newest) = site.back_up();
+    // The chunks that all backups share are not needed.
+    let shared = fs::read(&first_pack).unwrap();
+    fs::write(&first_pack, vec![0; shared.len()]).unwrap();
+    site.scribble(2..3, 4);
+    let line = format!("restore r db --overwrite --at {older_id}");
+    site.run(&line, 0, "128KiB of data transferred");
+    assert!(site.read("ro") == older);
+    site.scribble(0..64, 5);
+    site.resize(8 * CHUNK);
+    site.run("restore r db --overwrite", 0, " 0B of data transferred");
+    assert!(site.read("ro") == newest);
+
+    // The volume is shorter than its base, and the wanted backup equals the base beyond that.
+    fs::write(&first_pack, shared).unwrap();
+    site.resize(8 * CHUNK + 512);
+    site.run(&line, 0, "");
+    assert!(site.read("ro") == older);
+}
+
+#[test]
+fn clients_wait_for_a_restore_also_after_a_kill() {
+    let site = start(16);
+    let (_, backup) = site.back_up();
+    site.run("snapshot purge db --force", 0, "");
+    site.scribble(3..5, 2);
+    let newer = site.read("ro");
+    let running = site.gate.pause(&mut site.command("restore r --overwrite"), RELEASE, 0).unwrap();
+    site.assert_unfinished();
+    site.run("restore r", 3, "another copy is the only writer");
+    running.kill();
+    site.assert_unfinished();
+    site.run("snapshot purge db --force", 0, "stays");
+    // A rollback gives the restore up.
+    site.wait_idle();
+    site.run(&format!("volume rollback db {}", site.snapshot_names()[0]), 0, "");
+    assert!(site.read("ro") == newer);
+
+    site.api.delete_volume("db");
+    site.pause_after_fill(site.command("restore r")).kill();
+    site.assert_unfinished();
+    site.run("restore r", 0, "restored 1 volume");
+    assert!(site.read("ro") == backup && site.snapshots().is_empty() && site.warnings().is_empty());
+}
+
+#[test]
+fn the_nbd_server_of_another_cluster_leaves_the_volume_open() {
+    let (site, other) = (start(16), start(16));
+    site.back_up();
+    site.scribble(0..1, 2);
+    let (before, snapshots) = (site.read("ro"), site.snapshot_names());
+    site.wait_idle();
+    site.configure(site.gate.port, other.nbd_port(), "");
+    site.run("restore r --overwrite", 3, "serves another cluster");
+    assert!(site.read("ro") == before && site.snapshot_names() == snapshots);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_kill_at_each_step_costs_neither_content_nor_a_rule() {
+        let site = start(16);
+        site.run("volume grant db contractor --write", 0, "");
+        let (_, backup) = site.back_up();
+        site.run("volume revoke db contractor", 0, "");
+        site.run("volume grant db audit --read", 0, "");
+        for has_base in [true, false] {
+            for step in 0.. {
+                if !has_base {
+                    site.run("snapshot purge db --force", 0, "");
+                }
+                site.scribble(3..5, 2 + step as u64);
+                site.resize(20 * CHUNK);
+                site.run("volume set db --description=newer --label newer=1", 0, "");
+                let newer = site.read("ro");
+                site.wait_idle();
+                let mut restore = site.command("restore r --overwrite");
+                let Some(killed) = site.gate.pause(&mut restore, CHANGE, step) else { break };
+                killed.kill();
+                if let Ok(client) = site.cluster.front().connect("db@ro") {
+                    client.disconnect().unwrap();
+                    assert!([&newer, &backup].contains(&&site.read("ro")), "step {step}");
+                }
+                site.run("restore r --overwrite", 0, "");
+                let mut names = site.snapshot_names();
+                names.retain(|name| name.starts_with("before-restore-"));
+                assert!(site.read(names.last().unwrap()) == newer, "step {step}");
+                assert!(site.read("ro") == backup, "step {step}");
+                let mut labels = site.labels();
+                labels.as_object_mut().unwrap().retain(|name, _| !name.contains("backup"));
+                assert_eq!(labels, json!({"cinderblock/access/audit": "read"}), "step {step}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_restore_needs_space_only_for_the_difference_and_checks_it_first() {
+        let disk = match SmallDisk::mount(128 << 20) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let mut cluster = Cluster::builder().prepare();
+        let data = format!("--data-dir={}", disk.path().join("data").display());
+        let log =
+            ["--log-bytes-max=16MiB", "--log-segment-bytes=4MiB", "--checkpoint-log-bytes=4MiB"];
+        for flag in log.into_iter().chain(["--space-reserve=4MiB", &data]) {
+            cluster.node_mut().set_argument(flag);
+        }
+        cluster.node_mut().spawn();
+        cluster.wait_until_serving();
+        // The data takes more than half of the space.
+        let (chunks, site) = (896, Site::of(cluster));
+        let site = prepare(site, chunks);
+        let content = || super::super::exits(site.command("export db - --quiet"), 0);
+        let (_, backup) = (site.report("backup r db"), content());
+        for has_base in [true, false] {
+            site.write(&[7], 2);
+            site.wait_idle();
+            site.run("restore r --overwrite", 0, "");
+            assert!(content() == backup, "{has_base}");
+            // The new volume has no base snapshot.
+            site.api.delete_volume("db");
+            site.run("restore r", 0, "");
+        }
+
+        site.scribble(0..chunks, 3);
+        let newer = content();
+        site.wait_idle();
+        site.run("restore r --overwrite", 1, "--discard-current");
+        assert!(content() == newer && site.snapshots().is_empty());
+        site.wait_idle();
+        site.run("restore r --overwrite --discard-current", 0, "");
+        assert!(content() == backup);
+    }
+}
