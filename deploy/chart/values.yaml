@@ -82,6 +82,8 @@ backup:
   schedule: "0 2 * * *"
   # A Secret that you create, with the AWS_ variables, and with the key file as `key`.
   secret: cinderblock-backup
+  # A ServiceAccount that you create, for a cloud role. The Secret then needs NBDCTL_S3_ROLE.
+  serviceAccount: ""
   # More arguments of `nbdctl backup`, such as ["--keep=daily:14 weekly:8"].
   args: []
   resources:

@@ -40,6 +40,11 @@ pub trait Store: Debug + Send + Sync {
     async fn delete_unfinished(&self, _prefix: &str) -> Result<(), StoreError> {
         Ok(())
     }
+
+    /// Whether an earlier listing or read has shown the object to be in an archive, such as Glacier.
+    fn is_archived(&self, _path: &str) -> bool {
+        false
+    }
 }
 
 /// One entry of a listing.
@@ -72,7 +77,7 @@ pub enum StoreErrorKind {
     NoStore,
     /// The address, the region, the CA file or a variable is wrong.
     Settings,
-    /// The credentials are wrong, or lack a permission.
+    /// The credentials are wrong, or lack a permission. In a directory, this concerns all volumes.
     Denied,
     /// The disk or the quota is full.
     Full,

@@ -17,6 +17,9 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
+          {{- with $backup.serviceAccount }}
+          serviceAccountName: {{ quote . }}
+          {{- end }}
           enableServiceLinks: false
           {{- include "cinderblock.pullSecrets" . | nindent 10 }}
           nodeSelector: {kubernetes.io/os: linux}
@@ -41,9 +44,13 @@ spec:
                 - {name: XDG_STATE_HOME, value: /state}
                 - name: NBDCTL_TOKEN
                   valueFrom: {secretKeyRef: {name: {{ quote .Values.tokenSecret }}, key: token}}
-                {{- range list "ACCESS_KEY_ID" "SECRET_ACCESS_KEY" "SESSION_TOKEN" "REGION" "ENDPOINT_URL" }}
-                - name: AWS_{{ . }}
-                  valueFrom: {secretKeyRef: {name: {{ quote $backup.secret }}, key: AWS_{{ . }}, optional: true}}
+                {{- range concat
+                  (list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "NBDCTL_S3_ROLE")
+                  (list "AWS_REGION" "AWS_DEFAULT_REGION" "AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
+                  (list "AWS_ENDPOINT_URL" "AWS_ENDPOINT_URL_S3" "AWS_ENDPOINT_URL_STS" "AWS_ENDPOINT")
+                  (list "HTTPS_PROXY" "HTTP_PROXY" "NO_PROXY") }}
+                - name: {{ . }}
+                  valueFrom: {secretKeyRef: {name: {{ quote $backup.secret }}, key: {{ . }}, optional: true}}
                 {{- end }}
               {{- include "cinderblock.confined" list | nindent 14 }}
               resources: {{ toJson $backup.resources }}

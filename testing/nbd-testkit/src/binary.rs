@@ -32,6 +32,7 @@ pub fn binary(name: &str) -> PathBuf {
 /// A command for `nbdctl`, [`without_settings`] and with pipes for its output.
 pub fn nbdctl() -> Command {
     let mut command = without_settings(binary("nbdctl"));
+    remove_variables(&mut command, &["HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
@@ -39,7 +40,7 @@ pub fn nbdctl() -> Command {
 /// A command without input, which inherits none of the product's variables from the developer.
 pub fn without_settings(program: impl AsRef<Path>) -> Command {
     let mut command = Command::new(program.as_ref());
-    remove_variables(&mut command, &["NBD", "RUST_LOG"]);
+    remove_variables(&mut command, &["NBD", "RUST_LOG", "AWS_"]);
     command.stdin(Stdio::null());
     command
 }

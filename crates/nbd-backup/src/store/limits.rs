@@ -24,5 +24,8 @@ pub(super) const LAST_RETRIES: usize = 2;
 /// The longest answer that is not an object. A page of 1,000 keys has at most 2 MiB.
 pub(super) const ANSWER_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
+/// The longest file of AWS profiles. It has room for thousands of them.
+pub(super) const PROFILE_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
 /// How much of a server's message an error repeats: about three lines.
 pub(super) const MESSAGE_CHARS_MAX: usize = 300;

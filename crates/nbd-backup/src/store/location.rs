@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::directory::DirectoryStore;
-use super::s3::{S3Store, Settings};
+use super::s3::{S3Store, Settings, Variables};
 use super::{Store, StoreError};
 
 /// Where a repository is: `s3://BUCKET/PREFIX`, or the path of a directory.
@@ -14,7 +14,7 @@ use super::{Store, StoreError};
 pub enum Location {
     /// A directory of this machine.
     Directory(PathBuf),
-    /// A part of a bucket. The `AWS_` variables give the server and the credentials.
+    /// A part of a bucket. The `AWS_` variables and profiles give the server and the credentials.
     S3 {
         /// The name of the bucket.
         bucket: String,
@@ -61,8 +61,7 @@ impl Location {
         Ok(match self {
             Self::Directory(path) => Arc::new(DirectoryStore::open(path)?),
             Self::S3 { bucket, prefix } => {
-                let settings = Settings::read(&|name| std::env::var_os(name))?;
-                Arc::new(S3Store::open(bucket, prefix, settings, ca_file)?)
+                Arc::new(S3Store::open(prefix, read_settings(bucket)?, ca_file)?)
             }
         })
     }
@@ -70,9 +69,18 @@ impl Location {
     /// Like [`open`](Self::open), but creates a missing directory. It creates no bucket.
     pub fn create(&self, ca_file: Option<&Path>) -> Result<Arc<dyn Store>, StoreError> {
         match self {
-            Self::Directory(path) => Ok(Arc::new(DirectoryStore::create(path)?)),
+            Self::Directory(path) => {
+                Ok(Arc::new(DirectoryStore::create(path)?))
+            }
             Self::S3 { .. } => self.open(ca_file),
         }
+    }
+
+    /// The URL of the S3 server, if valid settings name another one than Amazon's.
+    #[must_use]
+    pub fn endpoint(&self) -> Option<String> {
+        let Self::S3 { bucket, .. } = self else { return None };
+        read_settings(bucket).ok()?.endpoint
     }
 }
 
@@ -92,6 +100,10 @@ impl fmt::Display for Location {
             Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
         }
     }
+}
+
+fn read_settings(bucket: &str) -> Result<Settings, StoreError> {
+    Settings::read(bucket, Variables(&|name| std::env::var_os(name)))
 }
 
 #[cfg(test)]

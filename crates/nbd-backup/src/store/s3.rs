@@ -1,10 +1,14 @@
 //! Objects in an S3 bucket. `object_store` does the signing, the retries and the paging.
 
 mod answer;
+mod credentials;
+mod profile;
+mod proxy;
 mod settings;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod variables;
 
 use std::collections::HashSet;
 use std::fmt;
@@ -13,20 +17,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use jiff::Timestamp;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
+use md5::{Digest as _, Md5};
+use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    GetOptions, ObjectStore, ObjectStoreExt, RetryConfig, RetryError, StaticCredentialProvider,
+    ClientOptions, GetOptions, ObjectStore, ObjectStoreExt, RetryConfig, RetryError,
 };
 use parking_lot::Mutex;
 use reqwest::StatusCode;
+use reqwest::header::{HeaderMap, HeaderValue};
 
 pub(super) use self::settings::Settings;
 use self::transport::{RequestedBytes, Transport};
+pub(super) use self::variables::Variables;
 use super::limits::LAST_RETRIES;
 use super::{Location, Object, Store, StoreError, StoreErrorKind, find_cause, root_cause};
 use crate::repository::HEADER_PATH;
@@ -34,6 +42,7 @@ use crate::repository::HEADER_PATH;
 pub(super) struct S3Store {
     location: Location,
     settings: Arc<Settings>,
+    transport: Transport,
     /// Repeats a request for some time.
     patient: Client,
     /// Repeats a request a few times, however long each attempt takes.
@@ -42,51 +51,66 @@ pub(super) struct S3Store {
     unreadable: Mutex<HashSet<String>>,
 }
 
-type Client = PrefixStore<AmazonS3>;
+/// A client of the library, with the means to build it again.
+struct Client {
+    objects: PrefixStore<AmazonS3>,
+    builder: AmazonS3Builder,
+    prefix: Path,
+}
+
+impl Client {
+    fn new(builder: AmazonS3Builder, prefix: Path) -> object_store::Result<Self> {
+        Ok(Self {
+            objects: PrefixStore::new(builder.clone().build()?, prefix.clone()),
+            builder,
+            prefix,
+        })
+    }
+
+    /// A client that adds `headers`. The library signs no other header of a single request.
+    fn with_headers(&self, headers: HeaderMap) -> object_store::Result<Self> {
+        let options = ClientOptions::new().with_default_headers(headers);
+        Self::new(self.builder.clone().with_client_options(options), self.prefix.clone())
+    }
+}
 
 impl S3Store {
     pub(super) fn open(
-        bucket: &str,
         prefix: &str,
         settings: Settings,
         ca_file: Option<&std::path::Path>,
     ) -> Result<Self, StoreError> {
-        let location = Location::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() };
+        let location = Location::S3 { bucket: settings.bucket.clone(), prefix: prefix.to_owned() };
         let settings = Arc::new(settings);
-        let credential = AwsCredential {
-            key_id: settings.key_id.clone(),
-            secret_key: settings.secret_key.clone(),
-            token: settings.token.clone(),
-        };
-        let mut builder = AmazonS3Builder::new()
-            .with_bucket_name(bucket)
+        let transport = Transport::for_bucket(&settings, ca_file)?;
+        let builder = AmazonS3Builder::new()
+            .with_bucket_name(&settings.bucket)
             .with_region(&settings.region)
-            // Without credentials, the library would ask a metadata service for some.
-            .with_credentials(Arc::new(StaticCredentialProvider::new(credential)))
-            .with_http_connector(Transport::new(Arc::clone(&settings), ca_file)?)
+            .with_endpoint(settings.server.base())
+            // This only keeps the library from adding the bucket, which the URL has in any style.
+            .with_virtual_hosted_style_request(true)
+            .with_credentials(credentials::provider(&settings, ca_file)?)
+            .with_http_connector(transport.clone())
             .with_disable_bulk_delete(true);
-        builder = match &settings.endpoint {
-            Some(endpoint) => builder.with_endpoint(endpoint.as_str()),
-            // Amazon's certificates do not cover a bucket with a dot as a part of the host name.
-            None => builder.with_virtual_hosted_style_request(
-                bucket.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')),
-            ),
-        };
         let client = |max_retries, retry_timeout| {
             let retry = RetryConfig { max_retries, retry_timeout, ..RetryConfig::default() };
-            let bucket = builder.clone().with_retry(retry).build();
-            bucket
-                .and_then(|bucket| Ok(PrefixStore::new(bucket, Path::parse(prefix)?)))
+            let prefix = Path::parse(prefix).map_err(object_store::Error::from);
+            prefix
+                .and_then(|prefix| Client::new(builder.clone().with_retry(retry), prefix))
                 .map_err(|error| StoreError::settings(format!("cannot open {location}: {error}")))
         };
         let patient = client(usize::MAX, settings.retry_time)?;
         let brief = client(LAST_RETRIES, Duration::MAX)?;
-        Ok(Self { location, settings, patient, brief, unreadable: Mutex::default() })
+        Ok(Self { location, settings, transport, patient, brief, unreadable: Mutex::default() })
     }
 
     async fn write(&self, client: &Client, path: &str, content: Bytes) -> Result<(), StoreError> {
-        let written = client.put(&path.into(), content.into()).await;
-        written.map(drop).map_err(|error| self.failure("write", path, &error))
+        let hashed = content.clone();
+        let headers = tokio::task::spawn_blocking(move || checksum_header(&hashed)).await;
+        let headers = headers.map_err(|error| self.failure("write", path, &error))?;
+        let put =
+            async { client.with_headers(headers)?.objects.put(&path.into(), content.into()).await };
+        put.await.map(drop).map_err(|error| self.failure("write", path, &error))
     }
 
     async fn read(
@@ -102,7 +126,7 @@ impl S3Store {
         }
         let mut options = GetOptions::new().with_range(Some(range.clone()));
         options.extensions.insert(RequestedBytes(range.end - range.start));
-        let read = async { client.get_opts(&path.into(), options).await?.bytes().await };
+        let read = async { client.objects.get_opts(&path.into(), options).await?.bytes().await };
         read.await.or_else(|error| match find_cause(&error).and_then(RetryError::status) {
             Some(StatusCode::RANGE_NOT_SATISFIABLE) => Ok(Bytes::new()),
             _ => Err(self.failure("read", path, &error)),
@@ -169,7 +193,7 @@ impl Store for S3Store {
     async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
         let directory = Path::from(prefix);
         let failed = |error| self.failure("list", prefix, &error);
-        let (mut listing, mut objects) = (self.patient.list(Some(&directory)), Vec::new());
+        let (mut listing, mut objects) = (self.patient.objects.list(Some(&directory)), Vec::new());
         while let Some(entry) = listing.try_next().await.map_err(failed)? {
             let modified = Timestamp::from_millisecond(entry.last_modified.timestamp_millis())
                 .map_err(|error| self.failure("list", prefix, &error))?;
@@ -182,17 +206,21 @@ impl Store for S3Store {
     }
 
     async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
-        let listing = self.patient.list_with_delimiter(Some(&prefix.into())).await;
+        let listing = self.patient.objects.list_with_delimiter(Some(&prefix.into())).await;
         let listing = listing.map_err(|error| self.failure("list", prefix, &error))?;
         Ok(listing.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
     async fn delete(&self, path: &str) -> Result<(), StoreError> {
-        let deleted = self.patient.delete(&path.into()).await;
+        let deleted = self.patient.objects.delete(&path.into()).await;
         match deleted.map_err(|error| self.failure("delete", path, &error)) {
             Err(error) if error.is_not_found() => Ok(()),
             result => result,
         }
+    }
+
+    fn is_archived(&self, path: &str) -> bool {
+        self.transport.is_archived(path)
     }
 }
 
@@ -201,4 +229,12 @@ impl fmt::Debug for S3Store {
         // The library's output would show the access key.
         f.debug_struct("S3Store").field("location", &self.location).finish_non_exhaustive()
     }
+}
+
+/// A bucket with Object Lock needs a checksum. Some servers refuse the newer `x-amz-checksum-`.
+fn checksum_header(content: &[u8]) -> HeaderMap {
+    let checksum = BASE64_STANDARD.encode(Md5::digest(content));
+    let mut headers = HeaderMap::new();
+    headers.insert("content-md5", HeaderValue::try_from(checksum).expect("Base64 is printable"));
+    headers
 }

@@ -20,8 +20,10 @@ use crate::copying::{self, ProgressDisplay, RepositoryFlags};
 use crate::failure::{Failure, NOT_FOUND};
 
 pub(crate) const HELP: &str = "\
-REPO is s3://BUCKET/PREFIX or a directory. S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
-nbdctl also reads AWS_SESSION_TOKEN, AWS_REGION and AWS_ENDPOINT_URL.
+REPO is s3://BUCKET/PREFIX or a directory. S3 takes its settings from AWS_ACCESS_KEY_ID,
+AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_REGION and AWS_ENDPOINT_URL, or from AWS_PROFILE and
+the files in ~/.aws. It obeys HTTPS_PROXY, HTTP_PROXY and NO_PROXY. For a cloud role, set
+NBDCTL_S3_ROLE to instance, container or web-identity.
 
 Examples:
   nbdctl repo init s3://bucket/prod --key-file prod.key

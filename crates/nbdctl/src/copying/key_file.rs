@@ -47,7 +47,7 @@ pub(crate) fn create(path: &Path) -> Result<Key> {
 }
 
 pub(crate) fn remember(location: &Location, key_file: &Path) -> Result<()> {
-    let link = link(location)?;
+    let link = link(location, location.endpoint())?;
     let about = || format!("create {}", link.display());
     fs::create_dir_all(directory_of(&link)).with_context(about)?;
     // If an old link stays, the next step reports it.
@@ -57,18 +57,18 @@ pub(crate) fn remember(location: &Location, key_file: &Path) -> Result<()> {
 
 /// The key file with which this user has created the repository.
 pub(crate) fn remembered(location: &Location) -> Option<PathBuf> {
-    link(location).ok()?.read_link().ok()
+    // Older releases named the link after this variable alone.
+    let endpoints = [location.endpoint(), std::env::var("AWS_ENDPOINT_URL").ok()];
+    endpoints.into_iter().find_map(|endpoint| link(location, endpoint).ok()?.read_link().ok())
 }
 
-fn link(location: &Location) -> Result<PathBuf> {
+fn link(location: &Location, endpoint: Option<String>) -> Result<PathBuf> {
     let name = match location {
         // The directory may be missing, so links in its path cannot be resolved.
         Location::Directory(dir) => {
             PathBuf::from_iter(path::absolute(dir)?.components()).display().to_string()
         }
-        Location::S3 { .. } => {
-            format!("{location}\0{}", std::env::var("AWS_ENDPOINT_URL").unwrap_or_default())
-        }
+        Location::S3 { .. } => format!("{location}\0{}", endpoint.unwrap_or_default()),
     };
     Ok(state_directory()?.join(format!("repository-{:032x}.key", xxh3_128(name.as_bytes()))))
 }

@@ -18,11 +18,12 @@ fn settings(name: &str, value: &str) -> Result<Settings, StoreError> {
         ("AWS_SECRET_ACCESS_KEY", "hidden-secret"),
         ("AWS_SESSION_TOKEN", "hidden-token"),
     ];
-    Settings::read(&|name| variables.iter().find(|set| set.0 == name).map(|set| set.1.into()))
+    let find = |name: &str| variables.iter().find(|set| set.0 == name).map(|set| set.1.into());
+    Settings::read("bucket", Variables(&find))
 }
 
 fn store_at(endpoint: &str) -> S3Store {
-    S3Store::open("bucket", "prod", settings("AWS_ENDPOINT_URL", endpoint).unwrap(), None).unwrap()
+    S3Store::open("prod", settings("AWS_ENDPOINT_URL", endpoint).unwrap(), None).unwrap()
 }
 
 async fn listen(scheme: &str) -> (S3Store, TcpListener) {
@@ -94,8 +95,8 @@ async fn a_read_is_short_only_past_the_end_of_the_object() {
 async fn out_of_time(answers: &[&String]) -> S3Store {
     let (store, _) = scripted(answers.iter().copied().cloned().collect()).await;
     let mut settings = settings("", "").unwrap();
-    (settings.endpoint, settings.retry_time) = (store.settings.endpoint.clone(), Duration::ZERO);
-    S3Store::open("bucket", "prod", settings, None).unwrap()
+    (settings.server, settings.retry_time) = (store.settings.server.clone(), Duration::ZERO);
+    S3Store::open("prod", settings, None).unwrap()
 }
 
 fn one_byte() -> String {
@@ -161,6 +162,11 @@ async fn a_refusal_names_its_cause_at_once_and_no_credential() {
         (refusal(403, "RequestTimeTooSkewed", ""), Kind::Settings, "clocks"),
         (refusal(301, "PermanentRedirect", ""), Kind::Settings, "AWS_REGION"),
         (refusal(507, "XMinioStorageFull", ""), Kind::Full, "is full"),
+        (answer(413, "", "<html>"), Kind::Settings, "up to about 32 MiB"),
+        (answer(407, "", ""), Kind::Denied, "the proxy wants"),
+        (refusal(403, "InvalidObjectState", ""), Kind::Unreadable, "is archived"),
+        (refusal(403, "SecondLevelDomainForbidden", ""), Kind::Settings, "HOSTED_STYLE"),
+        (refusal(403, "PathStyleDomainForbidden", ""), Kind::Settings, "HOSTED_STYLE"),
         (refusal(403, "QuotaExceeded", ""), Kind::Full, "is full"),
     ] {
         let (store, _) = scripted(vec![answer; 2]).await;
@@ -215,10 +221,111 @@ fn a_bad_variable_is_named_without_its_value() {
         ("AWS_SECRET_ACCESS_KEY", " "),
         ("AWS_SESSION_TOKEN", "hidden\ntoken"),
         ("AWS_REGION", "a/b"),
+        ("AWS_DEFAULT_REGION", "a/b"),
+        ("AWS_ENDPOINT_URL_S3", "localhost:9000"),
+        ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "hidden"),
+        ("HTTP_PROXY", "socks5://user:hidden@localhost"),
+        ("NBDCTL_S3_ROLE", "hidden"),
         ("AWS_ENDPOINT_URL", "localhost:9000"),
         ("AWS_ENDPOINT_URL", "http://user:hidden@localhost"),
     ] {
         let error = settings(name, value).unwrap_err().to_string();
         assert!(error.starts_with(name) && !error.contains("hidden"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn an_upload_has_a_signed_checksum() {
+    let (store, requests) = scripted(vec![answer(200, "", "")]).await;
+    store.put("v/a", "abc".into()).await.unwrap();
+    let request = &requests.lock()[0];
+    assert!(request.contains("content-md5: kAFQmDzST7DWlj99KOF/cg==\r\n"), "{request}");
+    assert!(request.contains("SignedHeaders=content-md5;"), "{request}");
+}
+
+#[tokio::test]
+async fn status_200_passes_only_with_the_requested_range() {
+    let part = |range| answer(200, &format!("{range}content-length: 2\r\n"), "te");
+    let ranges = ["content-range: bytes 3-4/7\r\n", "content-range: bytes 0-1/7\r\n", ""];
+    let (store, _) = scripted(ranges.map(part).into()).await;
+    assert_eq!(store.get_range("v/a", 3..5).await.unwrap(), "te");
+    store.get_range("v/a", 3..5).await.unwrap_err();
+    store.get_range("v/a", 3..5).await.unwrap_err();
+}
+
+/// Reads settings, and sends no request. `~/.aws/config` has the text `config`.
+fn with_config(config: &str, variables: &str) -> Result<Settings, StoreError> {
+    let home = tempfile::tempdir().unwrap();
+    std::fs::create_dir(home.path().join(".aws")).unwrap();
+    std::fs::write(home.path().join(".aws/config"), config).unwrap();
+    let variables = variables.replace("KEYS", "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b");
+    let find = |name: &str| match name {
+        "HOME" => Some(home.path().into()),
+        _ => Some(variables.split(' ').find_map(|it| it.strip_prefix(&format!("{name}=")))?.into()),
+    };
+    Settings::read("bucket", Variables(&find))
+}
+
+#[test]
+fn settings_have_the_precedence_of_other_programs() {
+    let config = "\u{feff}[default]\r\nregion = eu-1 # Home\r\n; A comment\r\n\
+        [profile a]\naws_access_key_id=a\naws_secret_access_key=b\nendpoint_url = http://a\n\
+        s3 =\n  addressing_style = virtual\nREGION: eu-2\n\
+        [profile b] # Ours\n  endpoint_url = http://a\n  services = ours\n\
+        [services ours]\nsts =\n  endpoint_url = http://c\ns3 =\n  endpoint_url = http://b/s3/\n";
+    for (variables, url, region) in [
+        ("KEYS", "https://bucket.s3.eu-1.amazonaws.com", "eu-1"),
+        ("KEYS AWS_DEFAULT_REGION=x", "https://bucket.s3.x.amazonaws.com", "x"),
+        ("KEYS AWS_DEFAULT_REGION=x AWS_REGION=y", "https://bucket.s3.y.amazonaws.com", "y"),
+        ("KEYS AWS_ENDPOINT=http://e", "http://e/bucket", "us-east-1"),
+        (
+            "KEYS AWS_ENDPOINT_URL=http://e AWS_ENDPOINT_URL_S3=http://f",
+            "http://f/bucket",
+            "us-east-1",
+        ),
+        ("KEYS AWS_PROFILE=b", "http://b/s3/bucket", "us-east-1"),
+        ("AWS_PROFILE=a", "http://bucket.a", "eu-2"),
+        ("AWS_PROFILE=a AWS_ENDPOINT=http://bucket.e", "http://bucket.e", "eu-2"),
+        ("AWS_PROFILE=a AWS_VIRTUAL_HOSTED_STYLE_REQUEST=false", "http://a/bucket", "eu-2"),
+    ] {
+        let settings = with_config(config, variables).unwrap();
+        assert_eq!((settings.server.base(), &*settings.region), (url, region), "{variables}");
+    }
+}
+
+#[test]
+fn missing_credentials_select_no_role() {
+    for (config, variables, words) in [
+        ("", "", "NBDCTL_S3_ROLE"),
+        ("", "AWS_ROLE_ARN=a AWS_WEB_IDENTITY_TOKEN_FILE=b", "NBDCTL_S3_ROLE"),
+        ("", "NBDCTL_S3_ROLE=web-identity", "AWS_WEB_IDENTITY_TOKEN_FILE is not set"),
+        ("", "NBDCTL_S3_ROLE=container", "AWS_CONTAINER_CREDENTIALS_FULL_URI is not set"),
+        ("", "AWS_PROFILE=typo", "no profile \"typo\""),
+        ("[default]\nsso_session = a", "", "sso_session of the profile \"default\" is not supp"),
+        ("[default]\nhidden", "", "line 2 is neither"),
+    ] {
+        let error = with_config(config, variables).unwrap_err().to_string();
+        assert!(error.contains(words) && !error.contains("hidden"), "{error}");
+    }
+    with_config("broken", "KEYS").unwrap();
+}
+
+#[test]
+fn no_proxy_has_the_forms_of_other_programs() {
+    for (server, list, is_direct) in [
+        ("https://s3.example.com", "a,.example.com", true),
+        ("https://s3.example.com", "*.example.com", true),
+        ("https://s3.example.com", "ample.com,", false),
+        ("https://s3.example.com:9000", "s3.example.com:9000", true),
+        ("https://s3.example.com:9000", "s3.example.com:80", false),
+        ("https://10.0.0.1", "10.0.0.0/8", true),
+        ("https://10.0.0.1", "*", true),
+        ("https://[::1]:9000", "[::1]:9000", true),
+        ("http://s3.example.com", "", true),
+    ] {
+        let variables =
+            format!("KEYS AWS_ENDPOINT_URL={server} https_proxy=p:3128 NO_PROXY={list}");
+        let proxy = with_config("", &variables).unwrap().server.proxy;
+        assert_eq!(proxy.is_none(), is_direct, "{variables}");
     }
 }
