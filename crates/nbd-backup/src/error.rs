@@ -60,7 +60,7 @@ pub enum Error {
 
 /// An object that is missing, or does not have the bytes that were written.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, thiserror::Error)]
-#[error("object {path} is damaged: {reason}")]
+#[error("object {path} is {}: {reason}", if self.is_archived() { "archived" } else { "damaged" })]
 pub struct Damage {
     /// The path within the repository.
     pub path: String,
@@ -76,9 +76,18 @@ impl Damage {
     pub(crate) const MARKED: &str = "a reader has marked it as unusable";
     pub(crate) const ORPHANED: &str = "a prune has begun to delete it";
     pub(crate) const UNREADABLE: &str = "the store cannot read it";
+    pub(crate) const ARCHIVED: &str = "its storage class allows no immediate read";
+
+    /// Whether the object is intact, but must first return from an archive such as Glacier.
+    #[must_use]
+    pub fn is_archived(&self) -> bool {
+        self.reason == Self::ARCHIVED
+    }
 
     fn advice(&self) -> &'static str {
-        if self.path == HEADER_PATH {
+        if self.is_archived() {
+            "restore the archived objects in the bucket, and remove the lifecycle rule"
+        } else if self.path == HEADER_PATH {
             "remove it, and run `nbdctl repo init` with the same key file, which keeps all backups"
         } else {
             "`nbdctl repo check` names the backups that need it"

@@ -32,6 +32,7 @@ pub(crate) type Fetched = Vec<(Piece, Result<Compressed, Damage>)>;
 pub(crate) struct PackList {
     pub(crate) sizes: BTreeMap<Id, u64>,
     pub(crate) marks: BTreeSet<(Id, Mark)>,
+    archived: BTreeSet<Id>,
 }
 
 /// Pieces that one request downloads.
@@ -69,6 +70,7 @@ impl PackList {
             None => Some(Damage::MISSING),
             Some(listed) if *listed != u64::from(size) => Some(Damage::WRONG_SIZE),
             Some(_) if self.marks.contains(&(pack, Mark::Orphan)) => Some(Damage::ORPHANED),
+            Some(_) if self.archived.contains(&pack) => Some(Damage::ARCHIVED),
             Some(_) => self.marks.contains(&(pack, Mark::Damaged)).then_some(Damage::MARKED),
         }
     }
@@ -168,6 +170,7 @@ impl VolumeStore {
         for (name, object) in self.list(&format!("packs/{section:02x}")).await? {
             if let Ok(pack) = name.parse() {
                 list.sizes.insert(pack, object.size);
+                list.archived.extend(self.store.is_archived(&object.path).then_some(pack));
             }
             for mark in [Mark::Damaged, Mark::Orphan] {
                 if let Some(Ok(pack)) = name.strip_suffix(mark.suffix()).map(str::parse) {

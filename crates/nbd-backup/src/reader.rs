@@ -174,7 +174,7 @@ impl Reader {
     /// Like [`Self::read`], but fills damaged ranges with zeroes, and returns them in order.
     ///
     /// # Errors
-    /// The store fails, or the range leaves the volume.
+    /// The store fails, a needed piece is archived, or the range leaves the volume.
     pub async fn read_or_zero(
         &self,
         offset: u64,
@@ -182,7 +182,10 @@ impl Reader {
     ) -> Result<(Vec<u8>, Vec<Range<u64>>)> {
         let (buffer, gaps) = self.fill(offset, buffer).await?;
         let mut ranges: Vec<Range<u64>> = Vec::new();
-        for (gap, _) in gaps {
+        for (gap, damage) in gaps {
+            if damage.is_archived() {
+                return Err(damage.into());
+            }
             match ranges.last_mut() {
                 Some(last) if last.end == gap.start => last.end = gap.end,
                 _ => ranges.push(gap),

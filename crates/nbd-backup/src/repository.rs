@@ -195,7 +195,9 @@ pub(crate) async fn read_sealed<T: DeserializeOwned>(
 async fn download(store: &dyn Store, path: &str, range: Range<u64>) -> Result<Download> {
     match store.get_range(path, range).await {
         Err(error) if error.is_not_found() => Ok(Err(Damage::MISSING)),
-        Err(error) if error.kind() == StoreErrorKind::Unreadable => Ok(Err(Damage::UNREADABLE)),
+        Err(error) if error.kind() == StoreErrorKind::Unreadable => {
+            Ok(Err(if store.is_archived(path) { Damage::ARCHIVED } else { Damage::UNREADABLE }))
+        }
         bytes => Ok(Ok(bytes?)),
     }
 }

@@ -163,7 +163,7 @@ impl BackupImage {
 
 fn explain(error: Error) -> Failure {
     match error {
-        Error::Damaged(_) => Failure::from(error)
+        Error::Damaged(ref damage) if !damage.is_archived() => Failure::from(error)
             .hint("--at chooses another backup, and --zero-damaged copies the intact data"),
         error => error.into(),
     }

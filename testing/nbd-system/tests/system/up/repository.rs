@@ -1,5 +1,6 @@
 //! Backups in a repository: `nbdctl repo`, `backup` and `restore`.
 
+mod buckets;
 mod faults;
 mod flatten;
 mod identity;
