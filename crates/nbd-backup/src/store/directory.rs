@@ -1,7 +1,10 @@
 //! Objects as the files of a directory.
 //!
-//! Only writes use `object_store`. Its listings omit each file that it cannot examine, and it does
-//! not sync deletions. Either could leave a manifest whose packs were pruned.
+//! This does not use `object_store`. Its listings omit each file that it cannot examine, and it
+//! does not sync deletions. Either could leave a manifest whose packs were pruned.
+
+mod denial;
+mod write;
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
@@ -13,15 +16,13 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use jiff::Timestamp;
-use object_store::ObjectStoreExt;
-use object_store::local::LocalFileSystem;
 
-use super::{Object, Store, StoreError, StoreErrorKind, find_cause, root_cause};
+use self::write::is_unfinished;
+use super::{Object, Store, StoreError, StoreErrorKind};
 
 #[derive(Debug)]
 pub(super) struct DirectoryStore {
     root: Arc<Root>,
-    writer: LocalFileSystem,
 }
 
 impl DirectoryStore {
@@ -32,35 +33,29 @@ impl DirectoryStore {
             fs::create_dir_all(&path)?;
             path.ancestors().skip(1).take(missing).try_for_each(sync_directory)
         };
-        create().map_err(|error| failure("create the directory", path, &error))?;
+        create().map_err(|error| failure("create the directory", path, path, &error))?;
         Self::open(path)
     }
 
     pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
-        let open = || -> io::Result<Self> {
-            // With the dot, anything but a directory is refused.
-            let root = Root { path: path.to_owned(), handle: File::open(path.join("."))? };
-            let writer = LocalFileSystem::new_with_prefix(path)?.with_fsync(true);
-            Ok(Self { root: Arc::new(root), writer })
-        };
-        open().map_err(|error| match error.kind() {
+        // With the dot, anything but a directory is refused.
+        let handle = File::open(path.join(".")).map_err(|error| match error.kind() {
             ErrorKind::NotFound => no_directory(path),
-            _ => failure("open the directory", path, &error),
-        })
+            _ => failure("open the directory", path, path, &error),
+        })?;
+        Ok(Self { root: Arc::new(Root { path: path.to_owned(), handle }) })
     }
 
     /// Runs `work` on a blocking thread. It gets the repository's directory and `path`.
     async fn run<T: Send + 'static>(
         &self,
-        verb: &'static str,
         path: &str,
-        work: impl FnOnce(&Path, &Path) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&Root, &Path) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let (root, path) = (Arc::clone(&self.root), PathBuf::from(path));
         let task = tokio::task::spawn_blocking(move || {
-            let result = work(&root.path, &path);
-            root.check()?;
-            result.map_err(|error| failure(verb, &root.path.join(path), &error))
+            let result = work(&root, &path);
+            root.check().and(result)
         });
         task.await.map_err(|error| StoreError::new(StoreErrorKind::Other, error.to_string()))?
     }
@@ -69,55 +64,44 @@ impl DirectoryStore {
 #[async_trait]
 impl Store for DirectoryStore {
     async fn put(&self, path: &str, content: Bytes) -> Result<(), StoreError> {
-        // The writer would create a vanished repository again, on the wrong disk.
-        self.run("write", path, |_, _| Ok(())).await?;
-        let written = self.writer.put(&path.into(), content.into()).await;
-        self.run("write", path, |root, path| {
-            written.map_err(|error| {
-                let kind = find_cause(&error).map_or(ErrorKind::Other, io::Error::kind);
-                io::Error::new(kind, root_cause(&error))
-            })?;
-            // The writer syncs higher directories only if it made them. A killed run may not have.
-            path.ancestors().skip(2).try_for_each(|above| sync_directory(&root.join(above)))
+        self.run(path, move |root, path| {
+            root.check()?;
+            write::write(&root.handle, path, &content).map_err(root.failed("write", path))
         })
         .await
     }
 
     async fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
-        self.run("read", path, move |root, path| {
-            let file = File::open(root.join(path))?;
-            let length = range.end.min(file.metadata()?.len()).saturating_sub(range.start);
-            let length = usize::try_from(length).map_err(io::Error::other)?;
-            let read = |content: &mut [u8]| file.read_exact_at(content, range.start);
-            let (content, result) = crate::buffer::filled(length, read);
-            result.map(|()| content).map_err(mark_bad_data)
+        self.run(path, move |root, path| {
+            read(&root.path.join(path), range).map_err(root.failed("read", path))
         })
         .await
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
-        let mut files = self.run("list", prefix, files_below).await?;
-        files.retain(|file| !is_unfinished(file));
+        let mut files = self.run(prefix, Root::files_below).await?;
+        files.retain(|file| !is_unfinished(&file.path));
         Ok(files)
     }
 
     async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
-        let entries = self.run("list", prefix, |root, path| entries(&root.join(path))).await?;
+        let entries = self.run(prefix, Root::entries).await?;
         Ok(entries.into_iter().filter_map(|(name, entry)| entry.is_dir().then_some(name)).collect())
     }
 
     async fn delete(&self, path: &str) -> Result<(), StoreError> {
-        self.run("delete", path, |root, path| {
-            let file = root.join(path);
-            if_present(fs::remove_file(&file))?;
-            if_present(sync_directory(file.parent().unwrap_or(root))).map(drop)
+        self.run(path, |root, path| {
+            let file = root.path.join(path);
+            let sync = |_| if_present(sync_directory(file.parent().unwrap_or(&root.path)));
+            let deleted = if_present(fs::remove_file(&file)).and_then(sync);
+            deleted.map(drop).map_err(root.failed("delete", path))
         })
         .await
     }
 
     async fn delete_unfinished(&self, prefix: &str) -> Result<(), StoreError> {
-        for file in self.run("list", prefix, files_below).await? {
-            if is_unfinished(&file) {
+        for file in self.run(prefix, Root::files_below).await? {
+            if is_unfinished(&file.path) {
                 self.delete(&file.path).await?;
             }
         }
@@ -136,42 +120,72 @@ impl Root {
     /// Fails if the path leads elsewhere now. A detached disk leaves an empty mount point behind.
     fn check(&self) -> Result<(), StoreError> {
         let identity = |metadata: Metadata| (metadata.dev(), metadata.ino());
-        let failed = |error| failure("open the directory", &self.path, &error);
+        let failed = |error| failure("open the directory", &self.path, &self.path, &error);
         let opened = identity(self.handle.metadata().map_err(failed)?);
         let current = if_present(fs::metadata(&self.path)).map_err(failed)?.map(identity);
         if current == Some(opened) { Ok(()) } else { Err(no_directory(&self.path)) }
     }
+
+    fn files_below(&self, prefix: &Path) -> Result<Vec<Object>, StoreError> {
+        let mut files = Vec::new();
+        for (name, metadata) in self.entries(prefix)? {
+            let path = prefix.join(name);
+            if !metadata.is_dir() {
+                let time = |time| Timestamp::try_from(time).map_err(io::Error::other);
+                let modified = metadata.modified().and_then(time);
+                let modified = modified.map_err(self.failed("examine", &path))?;
+                let size = metadata.len();
+                files.push(Object { path: path.display().to_string(), size, modified });
+            } else if may_hold_objects(&path) {
+                files.extend(self.files_below(&path)?);
+            }
+        }
+        Ok(files)
+    }
+
+    /// The names in a directory, with what they lead to. A missing directory has none.
+    fn entries(&self, prefix: &Path) -> Result<Vec<(String, Metadata)>, StoreError> {
+        let (directory, mut entries) = (self.path.join(prefix), Vec::new());
+        if follow(&directory).map_err(self.failed("list", prefix))?.is_none() {
+            return Ok(entries);
+        }
+        for entry in fs::read_dir(directory).map_err(self.failed("list", prefix))? {
+            let entry = entry.map_err(self.failed("list", prefix))?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if !is_foreign(&name) {
+                let path = prefix.join(&name);
+                let metadata = follow(&entry.path()).map_err(self.failed("examine", &path))?;
+                entries.extend(metadata.map(|metadata| (name, metadata)));
+            }
+        }
+        Ok(entries)
+    }
+
+    fn failed(&self, verb: &str, path: &Path) -> impl Fn(io::Error) -> StoreError {
+        move |error| failure(verb, &self.path, &self.path.join(path), &error)
+    }
 }
 
-fn files_below(root: &Path, prefix: &Path) -> io::Result<Vec<Object>> {
-    let mut files = Vec::new();
-    for (name, metadata) in entries(&root.join(prefix))? {
-        let path = prefix.join(name);
-        if metadata.is_dir() {
-            files.extend(files_below(root, &path)?);
-        } else {
-            let modified = Timestamp::try_from(metadata.modified()?).map_err(io::Error::other)?;
-            files.push(Object { path: path.display().to_string(), size: metadata.len(), modified });
-        }
-    }
-    Ok(files)
+/// Whether the format never uses this name. File systems and file servers add such entries, which
+/// often only root can read: `lost+found`, `.DAV`, `@eaDir`, `#recycle`.
+fn is_foreign(name: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    !name.starts_with(is_plain) || !name.chars().all(|c| is_plain(c) || "-._#".contains(c))
 }
 
-/// The names in `directory`, with what they lead to. A missing directory has none.
-fn entries(directory: &Path) -> io::Result<Vec<(String, Metadata)>> {
-    let mut entries = Vec::new();
-    if follow(directory)?.is_none() {
-        return Ok(entries);
-    }
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        // A repository may have a whole disk, and only root can read this directory of the disk.
-        if name != "lost+found" {
-            entries.extend(follow(&entry.path())?.map(|metadata| (name, metadata)));
-        }
-    }
-    Ok(entries)
+/// Below `VOLUME/KIND`, the format has only directories with hexadecimal names.
+fn may_hold_objects(directory: &Path) -> bool {
+    let is_hexadecimal = |name: &[u8]| name.iter().all(u8::is_ascii_hexdigit);
+    directory.iter().skip(2).all(|name| is_hexadecimal(name.as_encoded_bytes()))
+}
+
+fn read(path: &Path, range: Range<u64>) -> io::Result<Bytes> {
+    let file = File::open(path)?;
+    let length = range.end.min(file.metadata()?.len()).saturating_sub(range.start);
+    let length = usize::try_from(length).map_err(io::Error::other)?;
+    let read = |content: &mut [u8]| file.read_exact_at(content, range.start);
+    let (content, result) = crate::buffer::filled(length, read);
+    result.map(|()| content).map_err(mark_bad_data)
 }
 
 /// What `path` leads to, if it exists. A broken link is an error, because its target may return.
@@ -182,11 +196,6 @@ fn follow(path: &Path) -> io::Result<Option<Metadata>> {
         }
         metadata => Ok(metadata),
     }
-}
-
-/// The writer fills the file `NAME#NUMBER`, and then renames it.
-fn is_unfinished(file: &Object) -> bool {
-    file.path.rsplit_once('#').is_some_and(|(_, number)| number.parse::<u32>().is_ok())
 }
 
 fn sync_directory(directory: &Path) -> io::Result<()> {
@@ -214,7 +223,13 @@ fn no_directory(path: &Path) -> StoreError {
     StoreError::new(StoreErrorKind::NoStore, message)
 }
 
-fn failure(verb: &str, path: &Path, error: &io::Error) -> StoreError {
+fn failure(verb: &str, root: &Path, path: &Path, error: &io::Error) -> StoreError {
+    let message = |advice: &str| format!("cannot {verb} {}: {error}{advice}", path.display());
+    if error.kind() == ErrorKind::PermissionDenied
+        && let Some((kind, advice)) = denial::explain(root, path)
+    {
+        return StoreError::new(kind, message(&advice));
+    }
     let (kind, advice) = match error.kind() {
         ErrorKind::NotFound => (StoreErrorKind::NotFound, ""),
         ErrorKind::InvalidData => (StoreErrorKind::Unreadable, "; check the disk"),
@@ -226,7 +241,7 @@ fn failure(verb: &str, path: &Path, error: &io::Error) -> StoreError {
         }
         _ => (StoreErrorKind::Other, ""),
     };
-    StoreError::new(kind, format!("cannot {verb} {}: {error}{advice}", path.display()))
+    StoreError::new(kind, message(advice))
 }
 
 #[cfg(test)]
@@ -262,7 +277,7 @@ mod tests {
     #[tokio::test]
     async fn the_file_of_a_killed_writer_is_hidden_and_can_be_deleted() {
         let (_directory, root, store) = store_with_pack().await;
-        std::mem::forget(store.writer.put_multipart(&"v/packs/b".into()).await.unwrap());
+        fs::write(root.join("v/packs/b#1"), "cont").unwrap();
         let files = || fs::read_dir(root.join("v/packs")).unwrap().count();
         assert_eq!((files(), store.list("v").await.unwrap().len()), (2, 1));
         store.delete_unfinished("v").await.unwrap();
@@ -272,7 +287,8 @@ mod tests {
     #[test]
     fn a_bad_sector_is_unreadable() {
         let error = mark_bad_data(io::Error::from_raw_os_error(5));
-        assert_eq!(failure("read", Path::new("a"), &error).kind(), StoreErrorKind::Unreadable);
+        let error = failure("read", Path::new("r"), Path::new("r/a"), &error);
+        assert_eq!(error.kind(), StoreErrorKind::Unreadable);
     }
 
     #[tokio::test]
