@@ -3,6 +3,7 @@
 mod directory;
 mod limits;
 mod location;
+mod remote;
 mod s3;
 
 use std::error::Error;
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 
 pub use location::Location;
+pub use remote::{looks_remote, refuse_remote};
 
 /// Objects by path. A path is relative to the repository, and `/` separates its parts.
 ///

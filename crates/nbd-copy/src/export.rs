@@ -156,6 +156,7 @@ async fn warn_of_format(options: &Options, volume: &Endpoint, progress: &Progres
 /// Fails if the image cannot be written as `options` say.
 pub fn check_file(options: &Options, progress: &Progress) -> Result<(), Failure> {
     let Options { file, format, overwrite, .. } = options;
+    nbd_backup::store::refuse_remote(file)?;
     match file.symlink_metadata() {
         Ok(data) if !data.is_file() => {
             let message = format!("{} exists and is not a regular file", file.display());

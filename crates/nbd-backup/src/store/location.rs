@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::directory::DirectoryStore;
 use super::s3::{S3Store, Settings, Variables};
-use super::{Store, StoreError};
+use super::{Store, StoreError, refuse_remote};
 
 /// Where a repository is: `s3://BUCKET/PREFIX`, or the path of a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,10 +66,12 @@ impl Location {
         })
     }
 
-    /// Like [`open`](Self::open), but creates a missing directory. It creates no bucket.
+    /// Like [`open`](Self::open), but creates a missing directory. It creates no bucket, and
+    /// no directory whose name [looks remote](refuse_remote).
     pub fn create(&self, ca_file: Option<&Path>) -> Result<Arc<dyn Store>, StoreError> {
         match self {
             Self::Directory(path) => {
+                refuse_remote(path)?;
                 Ok(Arc::new(DirectoryStore::create(path)?))
             }
             Self::S3 { .. } => self.open(ca_file),

@@ -203,6 +203,7 @@ struct Unfinished<'a> {
 
 impl<'a> Unfinished<'a> {
     fn open(dir: &'a Path, restart: bool) -> Result<Self> {
+        nbd_backup::store::refuse_remote(dir).map_err(Failure::from)?;
         // Never create the parent: it may be missing because a disk is not mounted.
         create_private_dir(dir)?;
         let refusal = |why: &str| {

@@ -92,6 +92,9 @@ pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let cluster = &common.cluster(api_flags, limit_rate, progress)?;
     let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
     let selection = &Selection { names, labels };
+    if nbd_backup::store::looks_remote(&target) && target.is_dir() {
+        progress.warn(&format!("warning: {} is a directory on this machine", target.display()));
+    }
     let interrupted = match common.restart {
         true => "interrupted; to resume, repeat the command without --full and --restart",
         false => RESUME_MESSAGE,

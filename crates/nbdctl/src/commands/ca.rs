@@ -42,6 +42,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     }
     let mut out = CommandContext::new(api_flags)?.out;
     let dir = args.dir.as_deref();
+    dir.map(nbd_backup::store::refuse_remote).transpose()?;
     let (ca, report) = match &args.command {
         Command::Init(flags) if !flags.next => {
             init(dir.unwrap_or_else(|| DIRECTORY.as_ref()), flags)?

@@ -72,6 +72,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 
 /// Finds a bad path before the collection, which can take a minute.
 fn check_target(path: &Path) -> Result<(), Failure> {
+    nbd_backup::store::refuse_remote(path)?;
     let compressed = ["gz", "tgz", "xz", "zst", "bz2", "zip"];
     if path.extension().is_some_and(|extension| compressed.iter().any(|it| extension == *it)) {
         return Err(Failure::usage("the bundle is not compressed, so name the file NAME.tar")

@@ -44,6 +44,7 @@ enum Command {
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let Command::Create { role, name, project, file } = &args.command;
+    nbd_backup::store::refuse_remote(file)?;
     let token = create_token(file, *role, project.as_ref(), name).map_err(|error| match error {
         TokenFileError::Write { .. } => anyhow::Error::from(error).into(),
         _ => Failure::usage(error.to_string()),

@@ -96,6 +96,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
     // Must run before any other thread or process starts.
     nbd_service::io_flusher::enable();
     nbd_sys::heap::trim_when_idle()?;
+    nbd_backup::store::refuse_remote(&args.data_dir)?;
     let (processes, restart) = (args.processes, args.restart);
     let (plan, _directory) = plan::make(args)?;
     // One thread is enough, because this runtime only supervises the services.

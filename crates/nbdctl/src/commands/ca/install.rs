@@ -22,6 +22,7 @@ pub(super) fn target(
         return Err(Failure::usage(format!("the role {role} is no NBD client; remove --install")));
     }
     let dir = dir.clone().unwrap_or_else(libnbd_directory);
+    nbd_backup::store::refuse_remote(&dir)?;
     if !flags.force && ca.has_foreign_client(&dir)? {
         let message = format!("{} contains a key for another CA", dir.display());
         let hint = "replace the key with --force, or choose a directory with --install=DIR";

@@ -1,9 +1,11 @@
 //! `nbdctl repo init`.
 
-use std::path::Path;
+use std::fs::DirEntry;
+use std::io;
+use std::path::{self, Path};
 
 use anyhow::Context as _;
-use nbd_backup::store::Location;
+use nbd_backup::store::{Location, refuse_remote};
 use nbd_backup::{Id, Repository};
 use nbd_copy::export::directory_of;
 use serde_json::json;
@@ -32,6 +34,7 @@ pub(super) async fn run(
     let Some(key_path) = &flags.key_file else {
         return Err(Failure::usage("a repository needs a key").hint("--key-file FILE creates one"));
     };
+    refuse_remote(key_path)?;
     let existing_key = key_path.exists().then(|| key_file::read(key_path)).transpose()?;
     let store = location.create(flags.ca_file.as_deref())?;
     if Repository::exists(&*store).await? {
@@ -53,7 +56,13 @@ pub(super) async fn run(
     };
     let id = Repository::init(store, &key).await?.id();
     let (repository, file) = (location.to_string(), key_path.display().to_string());
-    progress.info(&format!("created the repository {repository} with the {age} key {file}"));
+    let place = match &location {
+        Location::Directory(dir) => {
+            Location::Directory(path::absolute(dir).unwrap_or_else(|_| dir.clone()))
+        }
+        Location::S3 { .. } => location.clone(),
+    };
+    progress.info(&format!("created the repository {place} with the {age} key {file}"));
     progress.info("keep a copy of the key in another place: without it, the backups are lost");
     if let Err(error) = key_file::remember(&location, key_path) {
         progress.info(&format!("later commands need --key-file: {error:#}"));
@@ -65,6 +74,11 @@ fn is_volume(directory: &str) -> bool {
     directory.parse::<Id>().is_ok()
 }
 
+/// Even an empty disk or share has directories such as `lost+found`, `.snapshot` and `#recycle`.
+fn is_of_file_server(dir: &Path, name: &str) -> bool {
+    (name == "lost+found" || name.starts_with(['.', '@', '#', '$'])) && dir.join(name).is_dir()
+}
+
 fn check_directory(dir: &Path, key_path: &Path) -> Result<(), Failure> {
     let about = || format!("list {}", dir.display());
     let resolved = dir.canonicalize().with_context(about)?;
@@ -72,9 +86,11 @@ fn check_directory(dir: &Path, key_path: &Path) -> Result<(), Failure> {
         return Err(Failure::usage("a key within the repository would protect nothing")
             .hint("give --key-file a path outside the repository"));
     }
-    let mut entries = dir.read_dir().with_context(about)?;
-    let is_expected = |name: &str| name == "lost+found" || is_volume(name);
-    if entries.any(|it| !it.is_ok_and(|it| is_expected(&it.file_name().to_string_lossy()))) {
+    let name = |entry: io::Result<DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
+    let names: io::Result<Vec<_>> = dir.read_dir().and_then(|entries| entries.map(name).collect());
+    let names = names.with_context(about)?;
+    // A directory with volumes is a repository that has lost its header.
+    if !names.iter().any(|it| is_volume(it)) && !names.iter().all(|it| is_of_file_server(dir, it)) {
         let message = format!("{} is not empty", dir.display());
         return Err(Failure::new(CONFLICT, message).hint("name a new directory"));
     }

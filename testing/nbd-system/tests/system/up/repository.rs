@@ -1,6 +1,7 @@
 //! Backups in a repository: `nbdctl repo`, `backup` and `restore`.
 
 mod buckets;
+mod directories;
 mod faults;
 mod flatten;
 mod identity;
