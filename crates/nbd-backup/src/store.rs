@@ -43,7 +43,7 @@ pub trait Store: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Whether an earlier listing or read has shown the object to be in an archive, such as Glacier.
+    /// Whether an earlier listing or read has found the object in an archive, such as Glacier.
     fn is_archived(&self, _path: &str) -> bool {
         false
     }

@@ -121,6 +121,15 @@ fn explain(error: Error) -> Failure {
     }
 }
 
+/// A policy that forbids deletions must not keep the other volumes from their backups.
+fn explain_keep(failure: Failure) -> Failure {
+    let failure = match failure.kind() {
+        crate::FailureKind::NotAllowed => Failure::new(Other, failure.to_string()),
+        _ => failure,
+    };
+    failure.note("the backup is complete; only --keep has failed")
+}
+
 impl Run<'_> {
     /// Backs up the present content of a volume or its chosen snapshot, and then applies `--keep`.
     async fn save(
@@ -158,9 +167,9 @@ impl Run<'_> {
         self.reports.push(report);
         if let Some(keep) = self.keep.filter(|keep| keep.has_rules()) {
             let (options, state) = (PruneOptions { spare, ..keep.clone() }, self.state_directory());
-            prune(repository, directory, name, &options, state, progress).await.map_err(
-                |failure| failure.note("the backup is complete; only --keep has failed"),
-            )?;
+            prune(repository, directory, name, &options, state, progress)
+                .await
+                .map_err(explain_keep)?;
         }
         Ok(())
     }

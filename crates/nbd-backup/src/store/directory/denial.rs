@@ -30,7 +30,7 @@ pub(super) fn explain(root: &Path, path: &Path) -> Option<(StoreErrorKind, Strin
     };
     let (name, mode) = (user_name(about.uid()), about.mode() & 0o777);
     let kind = if concerns_all { StoreErrorKind::Denied } else { StoreErrorKind::Other };
-    let obstacle = obstacle.display();
+    let obstacle = obstacle.components().as_path().display();
     Some((kind, format!("; {obstacle} belongs to the user {name}, with mode {mode:o}; {advice}")))
 }
 

@@ -70,7 +70,8 @@ pub(super) fn refusal(
         }
         _ if mentions(&["domainforbidden", "virtual host", "virtual-host", "virtual-style"]) => (
             Kind::Settings,
-            "the server wants the bucket in the host name; set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true",
+            "the server wants the bucket in the host name; set \
+             AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true",
         ),
         _ if mentions(&["tooskewed", "date is too old"]) => {
             (Kind::Settings, "the clocks of this machine and the server differ; set them")

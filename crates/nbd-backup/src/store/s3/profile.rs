@@ -117,7 +117,7 @@ fn parse(text: &str) -> Result<BTreeMap<String, Section>, String> {
                 Some((outer, depth)) if indentation > *depth => key = format!("{outer}.{key}"),
                 _ => outer = value.trim().is_empty().then(|| (key.clone(), indentation)),
             }
-            sections.entry(title.clone()).or_default().insert(key, value.to_owned());
+            sections.entry(title.clone()).or_default().insert(key, value.trim().to_owned());
         } else if !line.is_empty() && indentation == 0 {
             return Err(format!("line {number} is neither [PROFILE] nor KEY = VALUE"));
         }

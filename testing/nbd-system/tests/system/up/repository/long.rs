@@ -1,5 +1,7 @@
 //! Repositories on real S3 servers.
 
+mod policy;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
