@@ -100,7 +100,16 @@ impl ManagedCluster {
         step: impl Fn(&dyn ControlApi) -> Result<T, Failure> + Send + Sync + 'static,
     ) -> Result<T, Failure> {
         let api = Arc::clone(&self.api);
-        wait_out(patience, move || step(&*api), |failure| failure.kind() == Unavailable).await
+        let mut is_told = false;
+        let is_outage = |failure: &Failure| {
+            let is_outage = failure.kind() == Unavailable;
+            // A mistyped address looks like an outage, and must not look like a hang.
+            if is_outage && !std::mem::replace(&mut is_told, true) {
+                self.progress.info(&format!("{}; retrying", failure.clone().without_notes()));
+            }
+            is_outage
+        };
+        wait_out(patience, move || step(&*api), is_outage).await
     }
 
     fn patience<T>(&self, request: &Request<T>) -> Duration {
