@@ -155,7 +155,10 @@ impl VolumeStore {
     /// Keeps the next backup from building on a damaged pack, if the store lets this process write.
     pub(crate) async fn mark_damaged(&self, Damage { path, reason }: &Damage) {
         // A listing shows the other kinds of damage.
-        if matches!(*reason, Damage::ALTERED | Damage::MALFORMED | Damage::UNREADABLE) {
+        if matches!(
+            *reason,
+            Damage::ALTERED | Damage::MALFORMED | Damage::UNREADABLE | Damage::ARCHIVED
+        ) {
             let _ =
                 self.store.put(&format!("{path}{}", Mark::Damaged.suffix()), Bytes::new()).await;
         }

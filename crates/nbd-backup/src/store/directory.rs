@@ -173,10 +173,11 @@ fn is_foreign(name: &str) -> bool {
     !name.starts_with(is_plain) || !name.chars().all(|c| is_plain(c) || "-._#".contains(c))
 }
 
-/// Below `VOLUME/KIND`, the format has only directories with hexadecimal names.
+/// Below `VOLUME/KIND` and `runs`, the format has only directories with hexadecimal names.
 fn may_hold_objects(directory: &Path) -> bool {
     let is_hexadecimal = |name: &[u8]| name.iter().all(u8::is_ascii_hexdigit);
-    directory.iter().skip(2).all(|name| is_hexadecimal(name.as_encoded_bytes()))
+    let depth = if directory.starts_with("runs") { 1 } else { 2 };
+    directory.iter().skip(depth).all(|name| is_hexadecimal(name.as_encoded_bytes()))
 }
 
 fn read(path: &Path, range: Range<u64>) -> io::Result<Bytes> {
