@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use axum::Json;
 use axum::http::StatusCode;
 use nbd_api::time::from_millis;
-use nbd_api::{DeletedVolume, Page, RenameVolume, UndeleteVolume, Volume};
+use nbd_api::{DELETED_LABEL, DeletedVolume, Page, RenameVolume, UndeleteVolume, Volume};
 use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
 use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1::{self, Event};
@@ -296,7 +296,7 @@ pub(super) async fn undelete(
         let why = "the volume must keep its name for its VolumeSnapshots: undelete and clone it";
         return Err(ErrorResponse::conflict(why.to_owned()));
     };
-    if undeleted.claim_kept_until().is_some() && !undeleted.is_emptied_claim() {
+    if undeleted.labels.contains_key(DELETED_LABEL) && !undeleted.is_emptied_claim() {
         undeleted = claims::undelete(&api, &undeleted, volume.id, deadline).await?;
     }
     let message = match name == volume.name {

@@ -79,7 +79,7 @@ impl Controller {
         };
         let is_due = |volume: &Volume| volume.claim_kept_until().is_some() && !is_kept(volume);
         let settle = |name: &str| {
-            let _lock = lock(&self.busy, name)?;
+            let Some(_lock) = self.busy.try_lock(name) else { return Ok(()) };
             let found = self.volume(name)?.filter(|found| is_due(&found.volume));
             found.map_or(Ok(()), |found| self.settle(&found))
         };
