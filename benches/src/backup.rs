@@ -1,5 +1,7 @@
 //! Measures backups and standby copies with `nbdctl`, and compares each figure with its bound.
 
+mod undo;
+
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -26,14 +28,16 @@ const MIB: u64 = 1 << 20;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The data of the part `incremental`. `full` and `memory` use 1/8 of it, and `history` 1/64.
+    /// The data of the parts `incremental` and `undo`. `full` and `memory` use 1/8 of it, and
+    /// `history` 1/64.
     #[arg(long, default_value = "8GiB", value_name = "SIZE")]
     data: ByteSize,
     /// The program of the S3 server Garage. Default: the one that `cargo xtask ci` installs.
     #[arg(long, value_name = "FILE")]
     garage: Option<PathBuf>,
     /// Runs only these parts, with commas between them.
-    #[arg(long, value_delimiter = ',', default_value = "incremental,full,memory,history,standby")]
+    #[arg(long, value_delimiter = ',')]
+    #[arg(default_value = "incremental,full,memory,history,standby,undo")]
     only: Vec<Part>,
 }
 
@@ -49,6 +53,8 @@ enum Part {
     History,
     /// The age of a standby under writes.
     Standby,
+    /// The bytes that a restore and a failback move after small writes.
+    Undo,
 }
 
 /// Runs the measurements, and prints their table.
@@ -69,6 +75,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
                 Part::Memory => memory(&site, data / 8),
                 Part::History => history(&site, data / 64),
                 Part::Standby => standby(&site, &Site::start(paths)?),
+                Part::Undo => undo::run(&site, &Site::start(paths)?, data),
             }
         });
         eprintln!("{part:?} took {} s", started.elapsed().as_secs());
@@ -164,8 +171,7 @@ fn history(site: &Site, size: u64) -> Result<()> {
 fn standby(site: &Site, other: &Site) -> Result<()> {
     let size = 256 * MIB;
     site.create_volume(size, size)?;
-    let [server, nbd] = addresses(&other.api, &other.cluster);
-    fs::write(site.directory.path().join("b.toml"), format!("server = '{server}'\nnbd = '{nbd}'"))?;
+    site.introduce(other)?;
     let mut command = site.command(site.program.clone());
     command.args("mirror db --to b.toml --every 10s --json --quiet".split(' '));
     let mut mirror = command.stdout(Stdio::piped()).spawn()?;
@@ -213,6 +219,13 @@ impl Site {
         let site = Self { api, cluster, directory, program: program.canonicalize()?, variables };
         site.nbdctl("repo init repo")?;
         Ok(site)
+    }
+
+    /// Writes the settings of `other` into the file `b.toml`.
+    fn introduce(&self, other: &Self) -> Result<()> {
+        let [server, nbd] = addresses(&other.api, &other.cluster);
+        let settings = format!("server = '{server}'\nnbd = '{nbd}'");
+        Ok(fs::write(self.directory.path().join("b.toml"), settings)?)
     }
 
     fn command(&self, program: PathBuf) -> Command {

@@ -60,7 +60,7 @@ impl<'a> ChangeList<'a> {
         Ok(self.next.is_none())
     }
 
-    /// Whether any byte differs. The list can also name equal ranges, for example after a flatten.
+    /// Whether any byte differs. The list can also name equal ranges, for example after a rewrite.
     /// `content` reads the same bytes as the snapshot.
     pub(super) async fn has_difference(mut self, content: &Endpoint) -> Result<bool, Failure> {
         let size = self.snapshot.size;
