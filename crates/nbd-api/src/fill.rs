@@ -74,7 +74,7 @@ pub struct BeginFill {
     pub labels: Labels,
 }
 
-/// A request to open a standby or an unfinished volume to clients.
+/// A request to open an unfinished volume to clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EndFill {

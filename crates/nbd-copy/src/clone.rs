@@ -69,11 +69,15 @@ impl CopiedClone<'_> {
             let message = format!("volume {:?} already exists", self.request.name);
             return Err(Failure::new(Conflict, message));
         }
-        let temporary = match self.cluster.find_snapshot(&export_name(self.source)?).await? {
-            Some(_) => None,
-            None => Some(self.temporary_snapshot(begun.is_some()).await?),
-        };
-        let export = temporary.as_ref().map_or(self.source, |snapshot| &snapshot.export);
+        let (mut round, mut temporary) = (None, None);
+        if self.cluster.find_snapshot(&export_name(self.source)?).await?.is_none() {
+            let source = self.cluster.details(self.source).await?.ok_or_else(|| self.missing())?;
+            round = self.cluster.whole_content(self.source, source.volume.fill.as_ref()).await?;
+            if round.is_none() {
+                temporary = Some(self.temporary_snapshot(begun.is_some()).await?);
+            }
+        }
+        let export = round.as_ref().or(temporary.as_ref()).map_or(self.source, |it| &it.export);
         let copied = self.copy(export, begun).await;
         if let Some(snapshot) = &temporary
             && (copied.is_ok() || !self.may_be_unfinished().await)
@@ -85,9 +89,6 @@ impl CopiedClone<'_> {
 
     /// The snapshot of the source volume.
     async fn temporary_snapshot(&self, is_begun: bool) -> Result<Snapshot, Failure> {
-        if self.cluster.details(self.source).await?.is_none() {
-            return Err(self.missing());
-        }
         match self.earlier_snapshot().await? {
             Some(earlier) if is_begun => return Ok(earlier),
             None if is_begun => return Err(self.cannot_continue("from another snapshot")),
@@ -117,7 +118,10 @@ impl CopiedClone<'_> {
     async fn copy(&self, export: &str, begun: Option<Volume>) -> Result<Reply<Volume>, Failure> {
         let original = self.attach(export).await?;
         if let Some(writer) = self.hold(&original, begun.as_ref()).await? {
-            return self.write(&original, &writer, begun.is_some()).await;
+            return match self.write(&original, &writer, begun.is_some()).await {
+                Err(failure) => Err(writer.explain(failure).await),
+                finished => finished,
+            };
         }
         let description = format!("{UNFINISHED}{}", original.known.id());
         let volume = match begun {

@@ -108,7 +108,19 @@ impl Comparison {
     }
 
     async fn run(&self, ranges: &Ranges, writes: bool) -> Result<Difference> {
-        let mut tasks: JoinSet<Result<Vec<Piece>>> = JoinSet::new();
+        let mut tasks = JoinSet::new();
+        let result = self.run_with(&mut tasks, ranges, writes).await;
+        // A task that still runs could write after the caller has asked `has_written`.
+        tasks.shutdown().await;
+        result
+    }
+
+    async fn run_with(
+        &self,
+        tasks: &mut JoinSet<Result<Vec<Piece>>>,
+        ranges: &Ranges,
+        writes: bool,
+    ) -> Result<Difference> {
         let mut found = Vec::new();
         self.copy_state.progress.begin(ranges.bytes(), 0);
         for Range { start, end } in ranges.iter() {

@@ -78,8 +78,13 @@ impl Source {
                     return Err(failure);
                 }
             };
-            if let Some(known) = &known {
-                known.require_finished()?;
+            let origin = cluster.options.nbd.to_string();
+            // Another connection to a standby, or another run, could get a later round.
+            if let Some(known) = &known
+                && let Some(round) = cluster.whole_content(known.name(), known.fill()).await?
+            {
+                let endpoint = cluster.attach_snapshot(&round).await?;
+                return Ok(Self { endpoint, id: Some(round.id), origin });
             }
             let id = known.as_ref().map(|known| known.id().to_owned());
             let config = cluster.options.remote_config(volume, known).prefer_read_only().await;
@@ -88,7 +93,7 @@ impl Source {
             if id.is_none() {
                 remote.expect_data(first_data(&source).await?);
             }
-            Ok(Self { endpoint: source, id, origin: cluster.options.nbd.to_string() })
+            Ok(Self { endpoint: source, id, origin })
         })
     }
 

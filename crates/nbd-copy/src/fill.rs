@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use nbd_api::command::Command;
-use nbd_api::{BeginFill, EndFill, FillKind, ProblemType, Volume};
+use nbd_api::{BeginFill, EndFill, Fill, FillKind, ProblemType, Snapshot, Volume};
 use nbd_api_client::{Reply, requests};
 use nbd_proto::limits::STRING_BYTES_MAX;
 
@@ -15,7 +15,7 @@ use crate::failure::FailureKind::{Conflict, NotFound};
 use crate::human;
 use crate::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster};
 use crate::snapshots::unique_name;
-use crate::standby::branch;
+use crate::standby::{branch, content_time};
 use crate::writer::{Writer, has_lost_right};
 
 /// The bytes that `@single:ID,resume` adds to the name of a volume.
@@ -50,7 +50,7 @@ pub(super) fn not_finished(kind: FillKind, volume: &str) -> Failure {
 }
 
 /// Tells the user that `failure` leaves the volume closed to clients.
-pub(super) fn stays_unfinished(failure: Failure, volume: &str) -> Failure {
+fn stays_unfinished(failure: Failure, volume: &str) -> Failure {
     let release = Command::new("volume release", &[volume]).line(None);
     failure.note(format!(
         "{} stays unfinished, and admits no client: repeat the command, or accept its present \
@@ -60,6 +60,29 @@ pub(super) fn stays_unfinished(failure: Failure, volume: &str) -> Failure {
 }
 
 impl ManagedCluster {
+    /// The snapshot that a copy must read in place of a volume with this fill: the last complete
+    /// round of a standby. Fails if there is none, or if the volume is unfinished.
+    pub(super) async fn whole_content(
+        &self,
+        volume: &str,
+        fill: Option<&Fill>,
+    ) -> Result<Option<Snapshot>, Failure> {
+        let Some(fill) = fill else { return Ok(None) };
+        if fill.kind != FillKind::Standby {
+            return Err(not_finished(fill.kind, volume));
+        }
+        // A round may have completed since the fill was read.
+        let snapshots = self.snapshots(volume).await?;
+        let round = snapshots.into_iter().rfind(|snapshot| {
+            let is_as_new = fill.snapshot.as_ref().is_some_and(|id| snapshot.id >= *id);
+            is_as_new && content_time(snapshot).is_some()
+        });
+        round.map(Some).ok_or_else(|| {
+            let message = format!("the standby {} has no complete round", human::name(volume));
+            Failure::new(Conflict, message).hint("let `nbdctl mirror` finish a round")
+        })
+    }
+
     /// Creates a volume with a fill. With the `key` of an earlier run, it returns that run's volume.
     pub(super) async fn create_filled(
         &self,
@@ -182,6 +205,16 @@ impl ManagedCluster {
 }
 
 impl Writer<'_> {
+    /// Adds a note to the failure of a copy, unless another command has taken or opened its volume.
+    pub(super) async fn explain(&self, failure: Failure) -> Failure {
+        let now = self.cluster.ask(requests::volume(&self.volume.name).once()).await;
+        let is_closed = match now {
+            Ok(now) => now.fill.is_some_and(|fill| fill.writer == self.id),
+            Err(unknown) => unknown.kind() != NotFound,
+        };
+        if is_closed { stays_unfinished(failure, &self.volume.name) } else { failure }
+    }
+
     /// Opens the volume to clients. With `snapshot`, the volume gets that content in the same step.
     pub(super) async fn end_fill(&self, snapshot: Option<&str>) -> Result<Reply<Volume>, Failure> {
         let snapshot = snapshot.map(str::to_owned);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use nbd_api::{CreateVolume, FillKind, Volume};
+use nbd_api::{CreateVolume, Fill, Volume};
 use nbd_api_client::{Error, RETRY_DELAY, requests, wait_out};
 use nbd_model::SnapshotName;
 use nbd_net::Connector;
@@ -23,7 +23,7 @@ use tokio::io::AsyncReadExt as _;
 
 pub(crate) use self::snapshot::SnapshotQuery;
 use crate::FailureKind::{Conflict, NotAllowed, NotFound, Unavailable};
-use crate::{ControlApi, Failure, fill};
+use crate::{ControlApi, Failure};
 
 /// The hint for an NBD server that cannot be used.
 pub const NBD_HINT: &str = "set the NBD address of the cluster with --nbd or NBDCTL_NBD";
@@ -47,8 +47,8 @@ pub struct VolumeRef {
     /// Changes with each rollback.
     branch: Option<String>,
     size: u64,
-    /// The copy that had yet to complete the volume when it was found.
-    unfinished_by: Option<FillKind>,
+    /// The fill that the volume had when it was found.
+    fill: Option<Fill>,
 }
 
 /// Who knows the id that belongs to a name.
@@ -107,14 +107,12 @@ impl VolumeRef {
 
     /// A reference to a volume that `api` has reported.
     pub(crate) fn new(api: Arc<dyn ControlApi>, volume: Volume) -> Self {
-        let unfinished_by = fill::unfinished_by(&volume);
-        let Volume { name, id, branch, size, .. } = volume;
-        Self { authority: Authority::ControlApi(api), name, id, branch, size, unfinished_by }
+        let Volume { name, id, branch, size, fill, .. } = volume;
+        Self { authority: Authority::ControlApi(api), name, id, branch, size, fill }
     }
 
-    /// Fails if a copy has yet to complete the volume. An attach would only wait.
-    pub(crate) fn require_finished(&self) -> Result<(), Failure> {
-        self.unfinished_by.map_or(Ok(()), |kind| Err(fill::not_finished(kind, &self.name)))
+    pub(crate) const fn fill(&self) -> Option<&Fill> {
+        self.fill.as_ref()
     }
 
     pub const fn is_snapshot(&self) -> bool {

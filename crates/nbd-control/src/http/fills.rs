@@ -142,10 +142,10 @@ async fn create(
     Ok((shard, reply.volume))
 }
 
-/// Open a filled volume to clients
+/// Open an unfinished volume to clients
 ///
-/// Ends the fill in one step, and disconnects its writer. A rollback ends a fill too. The request
-/// is safe to repeat.
+/// Ends the fill in one step, and disconnects its writer. A rollback ends a fill too, and only a
+/// rollback ends that of a standby. The request is safe to repeat.
 #[utoipa::path(
     post, path = "/volumes/{name}/release", tag = "volumes", operation_id = "endFill",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),

@@ -79,6 +79,9 @@ impl<'a> Target<'a> {
                 None => refuse_other_copy(options, &now)?,
             }
             was_whole = now.volume.fill.is_none();
+            if was_whole && !options.overwrite {
+                require_empty(options, &now.volume, image.previous.as_deref(), cluster).await?;
+            }
             let begin = BeginFill::new(FillKind::Import, &id, &token);
             filler = hold(options, &now.volume, begin, cluster).await.transpose();
         }
@@ -153,17 +156,17 @@ impl<'a> Target<'a> {
             (_, ended) => return ended,
         };
         let name = &writer.volume.name;
-        bail!(match failure.kind() {
-            _ if writer::has_lost_right(&failure) => {
+        let failure = match writer::has_lost_right(&failure) {
+            true => {
                 let name = human::name(name);
                 Failure::new(
                     Conflict,
-                    format!("aborted: another import or a fence has taken {name}"),
+                    format!("aborted: another import or an operator has taken {name}"),
                 )
             }
-            Conflict | NotFound => failure,
-            _ => fill::stays_unfinished(failure, name),
-        })
+            false => failure,
+        };
+        bail!(writer.explain(failure).await)
     }
 }
 
@@ -185,6 +188,21 @@ fn refuse_other_copy(options: &Options, now: &VolumeDetails) -> Result<(), Failu
         kind.as_str()
     );
     Err(Failure::new(Conflict, message))
+}
+
+/// A fill would close the volume, and end the right of a silent writer. So an import that cannot
+/// have the volume must fail before it. `previous` is the token of an interrupted run.
+async fn require_empty(
+    options: &Options,
+    volume: &Volume,
+    previous: Option<&str>,
+    cluster: &ManagedCluster,
+) -> Result<()> {
+    let content = cluster.attach_to_read(volume).await?;
+    match previous {
+        Some(token) if claim::is_held_by(&content, token).await? => Ok(()),
+        _ => resume::ensure_empty(&content, &shown_name(&options.volume), None).await,
+    }
 }
 
 /// Returns `None` if the cluster or the token allows no fill.

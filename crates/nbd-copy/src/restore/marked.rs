@@ -11,7 +11,7 @@ use nbd_api_client::requests;
 
 use super::UNFINISHED;
 use super::saved::{Image, SavedVolume};
-use super::volume::{Restore, not_replaced, still_attached};
+use super::volume::{Restore, name_for_previous, not_replaced, still_attached};
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, Other};
 use crate::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, export_name};
@@ -66,7 +66,9 @@ impl Restore<'_> {
             self.require_abandoned_import(volume).await?;
         }
         self.progress.info(&format!("cannot resume {}; starting over", human::name(&saved.name)));
-        self.replace_marked(saved, volume, None).await
+        // Nothing has kept clients from writing to the volume.
+        let keeps = self.options.overwrite && !self.options.discard_current;
+        self.replace_marked(saved, volume, keeps.then(name_for_previous).as_deref()).await
     }
 
     /// Restores into the existing volume. The snapshot `keep_as` gets its present content.

@@ -19,7 +19,7 @@ use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, NotAllowed, Other};
 use crate::managed::DETACH_INTERVAL;
 use crate::writer::Writer;
-use crate::{human, verify};
+use crate::{human, standby, verify};
 
 /// Begins the name of the snapshot that a resumed restore takes only to list changes.
 pub(super) const TEMPORARY: &str = "restore-unfinished";
@@ -68,6 +68,11 @@ impl<'a> Refill<'a> {
         let Restore { cluster, progress, .. } = *self.restore;
         let (size, mut source) = (self.saved.size, self.saved.open()?);
         let mut ranges = Ranges::up_to(size);
+        // The snapshots of killed runs would keep their space.
+        for left in Vec::from_iter(self.others.extract_if(.., |it| it.name.starts_with(TEMPORARY)))
+        {
+            cluster.discard(&left, false).await;
+        }
         if let (Some(base), Image::Backup(image)) = (self.base().await?, &self.saved.image) {
             let changes = cluster.all_changes(&self.present, Some(&base.snapshot)).await?;
             let is_exact = base.differences.is_empty() && base.snapshot.size == size;
@@ -104,13 +109,18 @@ impl<'a> Refill<'a> {
         Ok(None)
     }
 
-    /// Deletes the snapshots that have served their purpose. `keeps_present` spares that of this
-    /// run.
+    /// Deletes the snapshot of this run, unless `keeps_present` is set.
     pub(super) async fn tidy(&self, keeps_present: bool) {
-        let left = self.others.iter().filter(|snapshot| snapshot.name.starts_with(TEMPORARY));
-        for snapshot in left.chain((!keeps_present).then_some(&self.present)) {
-            self.restore.cluster.discard(snapshot, false).await;
+        if !keeps_present {
+            self.restore.cluster.discard(&self.present, false).await;
         }
+    }
+
+    /// Forgets a base that has turned out to be deleted.
+    pub(super) async fn refresh(&mut self) -> Result<(), Failure> {
+        let now = self.restore.cluster.snapshots(&self.saved.name).await?;
+        self.others.retain(|known| now.iter().any(|snapshot| snapshot.id == known.id));
+        Ok(())
     }
 
     /// A snapshot of the volume whose differences from the backup are known.
@@ -148,7 +158,12 @@ impl<'a> Refill<'a> {
 
     /// Each written chunk needs new space, unless no snapshot shares its present one.
     async fn needed_bytes(&self, Difference { data, zeroes }: &Difference) -> Result<u64, Failure> {
-        if !self.drops_present || data.bytes() == 0 {
+        // Only the newest snapshot of the branch shows which chunks are shared or inherited.
+        let now = self.writer.confirm().await?;
+        let is_of_branch = |it: &Snapshot| *it.id > *standby::branch(&now.volume);
+        let knows_shared = now.snapshots.hidden == 0
+            && (now.parent.is_none() || self.others.last().is_some_and(is_of_branch));
+        if !self.drops_present || !knows_shared {
             return Ok(data.chunk_bytes());
         }
         let changes = self.restore.cluster.all_changes(&self.present, self.others.last()).await?;

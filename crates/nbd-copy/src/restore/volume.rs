@@ -122,6 +122,11 @@ fn plain_labels(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
     labels.iter().filter(|(name, _)| !is_own_label(name))
 }
 
+/// The name of the snapshot that keeps what a restore replaces.
+pub(super) fn name_for_previous() -> String {
+    format!("before-restore-{:.3}", Timestamp::now())
+}
+
 fn is_alike(saved: &SavedVolume, volume: &Volume) -> bool {
     volume.size == saved.size
         && plain_labels(&volume.labels).eq(plain_labels(&saved.settings.labels))
@@ -242,12 +247,17 @@ impl Restore<'_> {
         };
         self.note_rules(&volume);
         let (writer, source) = (cluster.attach_filler(volume, &begin.writer).await?, saved.open()?);
-        engine::copy_all(&source, &writer.endpoint, progress).await?;
-        if cluster.options.verify {
-            verify::require_equal(&source, &writer.endpoint, progress).await?;
+        let filled = async {
+            engine::copy_all(&source, &writer.endpoint, progress).await?;
+            if cluster.options.verify {
+                verify::require_equal(&source, &writer.endpoint, progress).await?;
+            }
+            self.finish(saved, &writer.confirm().await?.volume).await?;
+            writer.end_fill(None).await
+        };
+        if let Err(failure) = filled.await {
+            return Err(writer.explain(failure).await);
         }
-        self.finish(saved, &writer.confirm().await?.volume).await?;
-        writer.end_fill(None).await?;
         self.summarize(saved, started_at);
         Ok(())
     }
@@ -258,7 +268,7 @@ impl Restore<'_> {
         check_replaceable(saved, &volume)?;
         let was_whole = volume.fill.is_none();
         let name = match was_whole {
-            true => format!("before-restore-{:.3}", Timestamp::now()),
+            true => name_for_previous(),
             false => unique_name(TEMPORARY),
         };
         let keeps_previous = was_whole && !self.options.discard_current;
@@ -277,41 +287,57 @@ impl Restore<'_> {
                 return Err(if has_clients { still_attached() } else { not_replaced(failure) });
             }
         };
-        let snapshots = cluster.snapshots(&volume.name).await?;
+        let snapshots = match cluster.snapshots(&volume.name).await {
+            Ok(snapshots) => snapshots,
+            Err(failure) => return Err(writer.explain(failure).await),
+        };
         // A resumed restore still has the snapshot of the first run.
         let kept_id = writer.volume.fill.as_ref().and_then(|fill| fill.snapshot.as_ref());
         let kept = snapshots.iter().find(|it| Some(&it.id) == kept_id).cloned();
         let kept = kept.filter(|_| keeps_previous || !was_whole);
         let mut refill = Refill::new(self, saved, writer, snapshots, (&name, !keeps_previous))?;
-        let mut may_roll_back = true;
-        let is_changed = loop {
-            let base = match refill.run(may_roll_back).await {
-                Ok(base) => base,
-                Err(failure) => return Err(give_up(&refill, was_whole, kept, failure).await),
-            };
-            let is_changed = refill.has_changed || base.is_some() || !was_whole;
-            let now = refill.writer.confirm().await?.volume;
-            if !is_changed
-                && has_same_settings(saved, &now)
-                && missing_schedule(saved, &now).is_none()
-            {
-                refill.writer.end_fill(None).await?;
+        let is_changed = match self.complete(saved, &mut refill, was_whole).await {
+            Ok(Some(is_changed)) => is_changed,
+            Ok(None) => {
                 refill.tidy(false).await;
                 return Ok(Applied::Kept(IS_EQUAL));
             }
-            self.replace_labels(saved, &now).await?;
-            self.finish(saved, &now).await?;
-            match refill.writer.end_fill(base.as_ref().map(|base| base.id.as_str())).await {
-                Ok(_) => break is_changed,
-                // The snapshot has too many ancestors, or was deleted.
-                Err(failure) if base.is_some() && failure.kind() != Unavailable => {}
-                Err(failure) => return Err(failure),
-            }
-            may_roll_back = false;
+            Err(failure) => return Err(give_up(&refill, was_whole, kept, failure).await),
         };
         refill.tidy(keeps_previous && is_changed).await;
         self.summarize(saved, started_at);
         Ok(Applied::Restored(kept.filter(|_| is_changed).map(|snapshot| snapshot.name)))
+    }
+
+    /// Gives the volume the saved data and settings, and ends its fill. Returns whether the data has
+    /// changed, or `None` if not even a setting has.
+    async fn complete(
+        &self,
+        saved: &SavedVolume,
+        refill: &mut Refill<'_>,
+        was_whole: bool,
+    ) -> Result<Option<bool>, Failure> {
+        let mut may_roll_back = true;
+        loop {
+            let base = refill.run(may_roll_back).await?;
+            let is_changed = refill.has_changed || base.is_some() || !was_whole;
+            let now = refill.writer.confirm().await?.volume;
+            let is_equal = !is_changed
+                && has_same_settings(saved, &now)
+                && missing_schedule(saved, &now).is_none();
+            if !is_equal {
+                self.replace_labels(saved, &now).await?;
+                self.finish(saved, &now).await?;
+            }
+            match refill.writer.end_fill(base.as_ref().map(|base| base.id.as_str())).await {
+                Ok(_) => return Ok((!is_equal).then_some(is_changed)),
+                // The snapshot has too many ancestors, or was deleted.
+                Err(failure) if base.is_some() && failure.kind() != Unavailable => {}
+                Err(failure) => return Err(failure),
+            }
+            refill.refresh().await?;
+            may_roll_back = false;
+        }
     }
 
     /// Replaces a volume that can have no fill. The snapshot `keep_as` gets its present content.
@@ -440,18 +466,18 @@ async fn give_up(
     failure: Failure,
 ) -> Failure {
     let (writer, name) = (&refill.writer, &refill.writer.volume.name);
+    // An end whose response was lost may have taken effect, and a second one would seem to succeed.
+    let is_held = writer.confirm().await.is_ok();
     let ended = match kept {
-        _ if was_whole && !refill.has_changed => writer.end_fill(None).await,
-        Some(kept) if failure.kind() != Unavailable => writer.end_fill(Some(&kept.id)).await,
-        _ => Err(failure.clone()),
-    };
-    match ended {
-        Ok(_) => {
-            refill.tidy(was_whole && refill.has_changed).await;
-            failure.note(format!("{} has the content from before the restore", human::name(name)))
+        _ if is_held && was_whole && !refill.has_changed => writer.end_fill(None).await.is_ok(),
+        Some(kept) if is_held && failure.kind() != Unavailable => {
+            writer.end_fill(Some(&kept.id)).await.is_ok()
         }
-        // Another command has taken the volume.
-        Err(_) if failure.kind() == Conflict => failure,
-        Err(_) => fill::stays_unfinished(failure, name),
+        _ => false,
+    };
+    if !ended {
+        return writer.explain(failure).await;
     }
+    refill.tidy(was_whole && refill.has_changed).await;
+    failure.note(format!("{} has the content from before the restore", human::name(name)))
 }

@@ -84,7 +84,7 @@ impl SnapshotQuery {
             name: name.to_string(),
             id,
             size: found.size,
-            unfinished_by: None,
+            fill: None,
         }))
     }
 

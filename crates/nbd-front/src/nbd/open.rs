@@ -55,7 +55,7 @@ const NO_ROUND: ExportRefusal = ExportRefusal::Platform(
 );
 
 pub(super) const ROUND_CHANGED: ExportRefusal =
-    ExportRefusal::Platform("the standby has got a new round during the handshake: try again");
+    ExportRefusal::Platform("the standby has changed during the handshake: try again");
 
 /// The refusal is temporary, so that a device waits for the copy.
 const UNFINISHED: ExportRefusal = ExportRefusal::Platform(

@@ -11,6 +11,7 @@ use nbd_model::Access;
 use nbd_proto::ExportRefusal;
 
 use super::exports::Export;
+use super::open::ROUND_CHANGED;
 use crate::local::Subject;
 use crate::route::GroupStopped;
 use crate::shard_client::ShardClient;
@@ -51,6 +52,10 @@ pub(super) async fn confirm(
     let now = now.map_err(|GroupStopped| ExportRefusal::Shutdown)?.1.volume();
     // The open names only the id. From now on, its session prevents a rename.
     let now = now.filter(|now| now.id == export.volume_id).ok_or(NAME_CHANGED)?;
+    // A promotion ends the sessions on rounds, but only those that are open by then.
+    if export.is_snapshot && export.fill.is_some() && now.fill.is_none() {
+        return Err(ROUND_CHANGED);
+    }
     let permission = who.permission(&now.name, &now.labels);
     if allowed_access(permission, access)? == access { Ok(()) } else { Err(RULES_CHANGED) }
 }

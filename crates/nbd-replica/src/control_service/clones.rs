@@ -46,6 +46,14 @@ pub(super) fn subject(request: &v1::CloneVolumeRequest) -> Subject {
 /// Finds the id of the volume or snapshot to clone.
 fn find_source(reader: &ShardReader, request: &v1::CloneVolumeRequest) -> Result<VolumeId, Status> {
     let volume = reader.volume(check::volume(request.source)?).ok_or_else(unknown_volume)?;
+    // The clone of a standby inherits from its last round, which must be readable too.
+    let round = volume.fill.as_ref().filter(|fill| fill.is_standby()).and_then(|it| it.snapshot);
+    let round = round.and_then(|(id, _)| reader.volume_snapshot(id));
+    if let Some(round) = round.filter(|_| request.snapshot.is_empty())
+        && reader.snapshot_by_name(volume.id, &round.name).is_none()
+    {
+        return Err(no_snapshot(&volume, &round.name));
+    }
     let name = request.snapshot.as_str();
     if name.is_empty() {
         return Ok(volume.id);

@@ -67,7 +67,8 @@ impl ShardState {
             let snapshot = self.new_snapshot(&old, index, name, rollback.now_ms);
             self.add_snapshot(snapshot).id
         });
-        let ended = self.metadata.sessions.remove_of(old.id);
+        let ended =
+            self.metadata.sessions.remove_of(old.id) + self.metadata.end_round_readers(&old);
         let branch = self.next_id();
         let volume = self.metadata.volumes.change(old.id, |volume| {
             (volume.branch, volume.parent) = (branch, Some(rollback.snapshot));

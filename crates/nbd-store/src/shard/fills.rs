@@ -9,12 +9,15 @@ use std::sync::Arc;
 
 use nbd_model::command::{BeginFill, CreateVolumeBody, EndFill};
 use nbd_model::{
-    Access, Fill, LogIndex, Outcome, Rejection, Rollback, SessionId, VolumeId, VolumeInfo,
-    WriteRight, WriterId,
+    Access, Fill, LogIndex, Outcome, Rejection, Rollback, SessionId, SnapshotInfo, VolumeId,
+    VolumeInfo, WriteRight, WriterId,
 };
 
 use super::reader::ShardReader;
 use super::state::{Metadata, ShardState};
+
+/// A mirror sets this label on each snapshot that readers of the standby may have got.
+const ROUND_LABEL: &str = "cinderblock/mirror-complete";
 
 /// The right of a writer that has not attached yet. A fence needs the id of some session.
 fn first_right(writer: WriterId) -> WriteRight {
@@ -84,8 +87,12 @@ impl ShardState {
     ) -> Result<Outcome, Rejection> {
         let EndFill { volume: id, writer, force, back_to, now_ms } = *end;
         let old = self.metadata.volumes.get(id).ok_or(Rejection::UnknownVolume)?;
-        if old.last_filler == Some(writer) {
+        if old.last_filler == Some(writer) || force && old.fill.is_none() {
             return Ok(Outcome::VolumeRepeated(Box::new(old.clone())));
+        }
+        // Its label would still make it a standby. A rollback also changes the branch.
+        if old.fill.as_ref().is_some_and(|fill| fill.is_standby()) {
+            return Err(Rejection::Standby);
         }
         let has_right = force || old.right.writer == Some(writer);
         if !has_right || old.fill.as_ref().is_none_or(|fill| fill.writer != writer) {
@@ -100,7 +107,8 @@ impl ShardState {
         }
         self.metadata.sessions.remove_of(id);
         let volume = self.metadata.volumes.change(id, |volume| {
-            (volume.fill, volume.last_filler) = (None, Some(writer));
+            // After a forced end, the writer must not take the result for that of its own command.
+            (volume.fill, volume.last_filler) = (None, (!force).then_some(writer));
             (volume.right, volume.modified_ms) = (WriteRight::NONE, now_ms);
         });
         Ok(Outcome::FillChanged(Box::new(volume.expect("the volume was found above"))))
@@ -141,6 +149,18 @@ impl Metadata {
     fn snapshot_of(&self, volume: VolumeId, id: VolumeId) -> Result<(VolumeId, u64), Rejection> {
         let snapshot = self.snapshots.get(id).filter(|snapshot| snapshot.volume == volume);
         snapshot.map(|snapshot| (id, snapshot.size)).ok_or(Rejection::UnknownVolume)
+    }
+
+    /// Ends the sessions on the rounds of a standby that is promoted, and counts them. A reader of
+    /// the standby has such a session, and would never see the writes of clients.
+    pub(super) fn end_round_readers(&mut self, old: &VolumeInfo) -> usize {
+        let Some(fill) = old.fill.as_ref().filter(|fill| fill.is_standby()) else { return 0 };
+        let is_round = |it: &&SnapshotInfo| {
+            it.labels.contains_key(ROUND_LABEL) || fill.snapshot.is_some_and(|(id, _)| id == it.id)
+        };
+        let rounds =
+            Vec::from_iter(self.snapshots.of_volume(old.id).filter(is_round).map(|it| it.id));
+        rounds.into_iter().map(|id| self.sessions.remove_of(id)).sum()
     }
 
     /// What a clone of `source` inherits from. During a round, a standby mixes two instants.

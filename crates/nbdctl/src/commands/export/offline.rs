@@ -40,7 +40,15 @@ impl StoredVolume {
         progress: &Progress,
     ) -> Result<Self> {
         let found = store.volume(name).or_else(|| store.snapshot(SnapshotName::parse(name)?));
-        let Some((shard, volume)) = found else { bail!(missing(&store, dir, name)) };
+        let Some((shard, mut volume)) = found else { bail!(missing(&store, dir, name)) };
+        if let Some(fill) = shard.reader.volume_by_name(name).and_then(|info| info.fill) {
+            let whole = fill.snapshot.and_then(|(id, _)| shard.reader.volume_snapshot(id));
+            let whole = whole.as_ref().map(|it| SnapshotName { volume: name, snapshot: &it.name });
+            match whole.filter(|_| fill.is_standby()).and_then(|round| store.snapshot(round)) {
+                Some((_, round)) => volume = round,
+                None => progress.warn(&not_whole(name, whole)),
+            }
+        }
         for Remark { text, is_warning } in flags.report(&store, shard) {
             if is_warning { progress.warn(&text) } else { progress.info(&text) }
         }
@@ -155,4 +163,11 @@ pub(super) fn refuse_target_within(dir: &Path, directory_of_file: &Path) -> Resu
         // Opening the directory or the image reports other errors.
         _ => Ok(()),
     }
+}
+
+fn not_whole(name: &str, whole: Option<SnapshotName<'_>>) -> String {
+    let hint =
+        whole.map(|it| format!("; {} has its previous content", human::name(&it.to_string())));
+    let (name, hint) = (human::name(name), hint.unwrap_or_default());
+    format!("warning: a copy into {name} has not finished, so the image can mix two states{hint}")
 }

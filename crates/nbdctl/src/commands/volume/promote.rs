@@ -1,7 +1,8 @@
 //! `nbdctl volume promote`: turns a standby into an ordinary volume.
 
 use nbd_api::{
-    RollbackVolume, RolledBack, STANDBY_OF_LABEL, Snapshot, Timestamp, Volume, VolumeDetails,
+    CreateSnapshot, Labels, RollbackVolume, RolledBack, STANDBY_OF_LABEL, Snapshot, Timestamp,
+    Volume, VolumeDetails,
 };
 use nbd_copy::standby;
 use serde_json::json;
@@ -66,16 +67,22 @@ pub(super) fn as_is(mut context: CommandContext, name: &str, yes: bool) -> Resul
         return Err(no_standby(&volume));
     }
     terminal::confirm(&format!("Promote {shown} with content that can mix two rounds?"), yes)?;
-    // The label goes first. Without the fill, it would let the next round take the volume again.
-    context.client.send(&requests::update_volume(name, &standby::remove_labels()))?;
-    match &volume.fill {
-        Some(fill) => drop(context.client.send(&super::release::request(name, fill))?),
-        None => drop(context.client.send(&requests::fence_volume(name))?),
+    // The promotion must be a rollback, because only a new branch makes late labels invalid.
+    let request = CreateSnapshot {
+        name: Some(format!("promoted-{:.3}", Timestamp::now())),
+        labels: Labels::new(),
+    };
+    let snapshot = context.client.ask(&requests::take_snapshot(name, &request, None))?.name;
+    if standby::branch(&context.client.ask(&requests::volume(name))?) != standby::branch(&volume) {
+        return Err(Failure::new(CONFLICT, format!("{shown} was rolled back meanwhile")));
     }
+    let request = RollbackVolume { snapshot: snapshot.clone(), force: true, discard_current: true };
+    context.client.send(&requests::roll_back(name, &request, Some(&promotion_key(&volume))))?;
+    context.client.send(&requests::update_volume(name, &standby::remove_labels()))?;
     if context.out.is_json() {
         let report = json!({
             "volume": name,
-            "snapshot": null,
+            "snapshot": snapshot,
             "time": null,
             "age_seconds": null,
             "saved_as": null,
@@ -84,6 +91,11 @@ pub(super) fn as_is(mut context: CommandContext, name: &str, yes: bool) -> Resul
         return context.out.print(&format!("{report}\n"));
     }
     context.out.print_message(&format!("{shown} promoted, with its present content"))
+}
+
+/// All promotions of one standby have the same key, so only one of them rolls back.
+fn promotion_key(volume: &Volume) -> String {
+    format!("promote-{}", standby::branch(volume))
 }
 
 fn no_standby(volume: &Volume) -> Failure {
@@ -119,8 +131,7 @@ fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure>
     if standby::branch(&client.ask(&requests::volume(name))?) != standby::branch(&volume) {
         return Err(Failure::new(CONFLICT, format!("{shown} was rolled back meanwhile")));
     }
-    // All promotions of one standby have the same key, so only one of them rolls back.
-    let key = format!("promote-{}", standby::branch(&volume));
+    let key = promotion_key(&volume);
     let request =
         RollbackVolume { snapshot: snapshot.name.clone(), force: true, discard_current: false };
     let RolledBack { volume, saved_as, repeated } =

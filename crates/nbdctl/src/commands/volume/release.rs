@@ -1,8 +1,8 @@
 //! `nbdctl volume release`: opens an unfinished volume to clients.
 
-use nbd_api::{EndFill, Fill, FillKind, Volume};
+use nbd_api::{EndFill, FillKind};
 
-use crate::api::{Request, requests};
+use crate::api::requests;
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::output::{CommandContext, terminal};
@@ -15,11 +15,6 @@ A volume admits no client until its restore, import or copy has finished. Repeat
 finish it, or roll the volume back. This command is the last resort: it accepts the content as it
 is, which can mix old and new data. A running copy fails.";
 
-/// Ends `fill`, whatever has become of its writer.
-pub(super) fn request(name: &str, fill: &Fill) -> Request<Volume> {
-    requests::end_fill(name, &EndFill { writer: fill.writer.clone(), force: true, snapshot: None })
-}
-
 pub(super) fn run(mut context: CommandContext, name: &str, yes: bool) -> Result<(), Failure> {
     let (mut reply, shown) = (context.client.send(&requests::volume(name))?, human::name(name));
     match reply.value()?.fill {
@@ -31,7 +26,8 @@ pub(super) fn run(mut context: CommandContext, name: &str, yes: bool) -> Result<
         Some(fill) => {
             let question = format!("Let clients use {shown}, an {}?", fill.kind.state());
             terminal::confirm(&question, yes)?;
-            reply = context.client.send(&request(name, &fill))?;
+            let end = EndFill { writer: fill.writer, force: true, snapshot: None };
+            reply = context.client.send(&requests::end_fill(name, &end))?;
         }
     }
     context.out.print_response(&reply, |_, _| format!("{shown} admits clients\n"))

@@ -11,7 +11,9 @@ use crate::mirror::site::Site;
 fn an_unfinished_import_is_kept_from_clients_and_from_copies() {
     let (site, other, image) = (start(16), Site::start(), noise(9, 1 << 20));
     fs::write(site.cluster.directory().join("image"), &image).unwrap();
+    // The refusal must come before the request that would close the volume.
     site.run("import image db", 3, "holds data");
+    assert!(!site.run("events", 0, "").contains("began the import"));
     let client = site.cluster.front().connect("db").unwrap();
     site.run("import image db --overwrite", 3, "--allow-clients");
     client.disconnect().unwrap();

@@ -144,6 +144,21 @@ fn clients_wait_for_a_restore_also_after_a_kill() {
 }
 
 #[test]
+fn a_restore_that_was_released_reports_no_success() {
+    let site = start(16);
+    site.back_up();
+    site.scribble(0..1, 2);
+    let newer = site.read("ro");
+    site.wait_idle();
+    // The end of this restore would roll back to the base.
+    let restore = site.gate.pause(&mut site.command("restore r --overwrite"), RELEASE, 0).unwrap();
+    site.run("volume release db", 0, "");
+    let (code, errors) = restore.finish();
+    assert!(code == 3 && !errors.contains("from before the restore"), "{errors}");
+    assert!(site.read("ro") == newer);
+}
+
+#[test]
 fn the_nbd_server_of_another_cluster_leaves_the_volume_open() {
     let (site, other) = (start(16), start(16));
     site.back_up();
@@ -230,6 +245,13 @@ mod long {
         site.run("restore r --overwrite", 1, "--discard-current");
         assert!(content() == newer && site.snapshots().is_empty());
         site.wait_idle();
+        // A clone can reuse none of the chunks that it inherits.
+        site.run("volume clone db clone", 0, "");
+        for name in ["db", "clone"] {
+            let line = format!("restore r db --as {name} --overwrite --discard-current");
+            site.run(&line, 1, "has the content from before the restore");
+        }
+        site.api.delete_volume("clone");
         site.run("restore r --overwrite --discard-current", 0, "");
         assert!(content() == backup);
     }

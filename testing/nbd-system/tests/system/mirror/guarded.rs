@@ -1,5 +1,7 @@
 //! What the cluster of a standby refuses by itself.
 
+use std::io::Read as _;
+
 use nbd_proto::constants::TransmissionFlags;
 use nbd_testkit::{noise, wait_until};
 use serde_json::{Value, json};
@@ -35,19 +37,55 @@ fn clients_get_only_the_last_complete_round_of_a_standby() {
     b.cluster.wait_until_serving();
     assert_refuses_writers(&b);
     assert!(b.read("ro") == complete);
-    let reader = b.cluster.front().connect("db@ro").unwrap();
+    let mut reader = b.cluster.front().connect("db@ro").unwrap();
     assert!(!reader.attached().export.flags.contains(TransmissionFlags::CAN_MULTI_CONN));
     b.run("volume clone db try", 0, "");
-    b.run("export try try.img", 0, "");
-    assert!(std::fs::read(b.cluster.directory().join("try.img")).unwrap() == complete);
+    b.run("volume clone db copy --copy", 0, "");
+    for name in ["db", "try", "copy"] {
+        b.run(&format!("export {name} try.img --overwrite"), 0, "");
+        assert!(
+            std::fs::read(b.cluster.directory().join("try.img")).unwrap() == complete,
+            "{name}"
+        );
+    }
     b.run("import try.img db --overwrite", 3, "is a standby");
     b.run("volume grow db 2MiB", 3, "it is a standby");
     b.run("volume release db", 3, "volume promote");
     b.run("volume show db", 0, "standby");
 
     assert!(a.round(&b, &[])["saved_as"].is_null());
+    assert!(reader.read(0, 512).unwrap() == complete[..512]);
     b.promote();
     b.write(&[0], 3);
+    assert!(reader.read(0, 512).is_err(), "the reader would never see that write");
+}
+
+#[test]
+fn an_export_of_a_standby_never_mixes_rounds() {
+    let (a, mut b) = (Site::start(), Site::start());
+    a.api.create_volume("db", 640 * CHUNK);
+    let chunks = Vec::from_iter((0..640).step_by(16));
+    a.write(&chunks, 1);
+    a.round(&b, &[]);
+    let complete = a.read("ro");
+    let mut export = b.command("export db - --quiet").spawn().unwrap();
+    let (mut output, mut image) = (export.stdout.take().unwrap(), vec![0; 4096]);
+    output.read_exact(&mut image).unwrap();
+    a.write(&chunks, 2);
+    a.round(&b, &[]);
+    // The export must connect again.
+    b.cluster.node_mut().kill_9();
+    b.cluster.node_mut().start();
+    output.read_to_end(&mut image).unwrap();
+    assert!(export.wait().unwrap().success() && image == complete);
+
+    let complete = a.read("ro");
+    a.write(&[0], 3);
+    b.gate.pause(&mut a.mirror(&b, &[]), TAKE_SNAPSHOT, 1).unwrap().kill();
+    b.cluster.node_mut().kill_9();
+    let mut offline = nbd_testkit::nbdctl();
+    offline.args(["export", "db", "-", "--data-dir"]).arg(b.cluster.node().data_directory());
+    assert!(exits(&mut offline, 0).0 == complete);
 }
 
 #[test]

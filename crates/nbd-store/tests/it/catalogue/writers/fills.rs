@@ -106,6 +106,10 @@ fn a_filled_volume_admits_only_its_writer_also_after_restarts() {
             assert_eq!(shard.fill(), Some(fill(kind, A)));
             shard.assert_closed(why);
         }
+        if kind == FillKind::Standby {
+            assert_eq!(shard.end(A, true, None), rejected(why), "only a rollback promotes");
+            continue;
+        }
         assert_eq!(shard.resume(3, A), SessionOpened);
         assert_changed(&shard.end(A, false, None));
         assert_eq!(shard.write(3), rejected(Rejection::UnknownSession));
@@ -175,6 +179,8 @@ fn a_fence_or_a_loss_of_writes_stops_the_copy_and_keeps_the_volume_closed() {
         assert_eq!(shard.single(3, A), rejected(Rejection::Unfinished));
         shard.assert_closed(Rejection::Unfinished);
         assert_changed(&shard.end(A, true, None));
+        assert!(matches!(shard.end(A, true, None), Outcome::VolumeRepeated(_)));
+        assert_eq!(shard.end(A, false, None), rejected(Rejection::RightLost));
     }
 }
 
