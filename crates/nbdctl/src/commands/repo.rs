@@ -17,7 +17,8 @@ use nbd_backup::{Catalog, Listing, Repository, VolumeId};
 
 use crate::api::ApiFlags;
 use crate::copying::{self, ProgressDisplay, RepositoryFlags};
-use crate::failure::{Failure, NOT_FOUND};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::human;
 
 pub(crate) const HELP: &str = "\
 REPO is s3://BUCKET/PREFIX or a directory. S3 takes its settings from AWS_ACCESS_KEY_ID,
@@ -150,6 +151,14 @@ impl Target {
 
 impl Selection {
     async fn open(&self) -> Result<(Repository, Vec<ListedVolume>), Failure> {
+        self.open_with(true).await
+    }
+
+    /// Without `former_names`, a name means only the volumes whose newest backup has it.
+    async fn open_with(
+        &self,
+        former_names: bool,
+    ) -> Result<(Repository, Vec<ListedVolume>), Failure> {
         let repository = self.repository.open().await?;
         let all = repository.volumes().await?;
         let mut chosen = BTreeMap::new();
@@ -158,7 +167,11 @@ impl Selection {
         } else {
             let catalog = repository.catalog().await?;
             for name in &self.names {
-                chosen.extend(find_volumes(&catalog, &all, name)?);
+                let found = find_volumes(&catalog, &all, name)?;
+                if !former_names && found.iter().all(|(_, now)| now != name) {
+                    return Err(unclear_name(name, &found));
+                }
+                chosen.extend(found.into_iter().filter(|(_, now)| former_names || now == name));
             }
         }
         let list = async |(id, name)| {
@@ -191,4 +204,13 @@ fn find_volumes(
             .hint(LIST_HINT));
     }
     Ok(found)
+}
+
+/// Refuses a deletion by a name that is ambiguous or out of date.
+fn unclear_name(name: &str, volumes: &[(VolumeId, String)]) -> Failure {
+    let message = format!("nothing was deleted: {name:?} is not the name of just one volume");
+    let notes = volumes.iter().map(|(id, now)| format!("{id} is now {}", human::name(now)));
+    notes
+        .fold(Failure::new(CONFLICT, message), Failure::note)
+        .hint("give the identity of the volume in place of its name")
 }

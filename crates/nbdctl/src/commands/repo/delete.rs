@@ -6,10 +6,10 @@ use nbd_backup::{Id, PruneOptions, PruneReport, Repository, VolumeId};
 use nbd_copy::{FailedVolumes, repository};
 use serde_json::{Value, json};
 
-use super::{LIST_HINT, ListedVolume, Selection, Target, find_volumes};
+use super::{LIST_HINT, ListedVolume, Selection, Target, find_volumes, unclear_name};
 use crate::api::ApiFlags;
 use crate::copying::{KeepFlags, ProgressDisplay, print_json};
-use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::failure::{Failure, NOT_FOUND};
 use crate::human;
 use crate::output::terminal;
 use crate::user_dirs::state_directory;
@@ -86,7 +86,7 @@ impl PruneArgs {
         api_flags: &ApiFlags,
         progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
-        let (repository, volumes) = self.selection.open().await?;
+        let (repository, volumes) = self.selection.open_with(false).await?;
         let options = PruneOptions { dry_run: self.dry_run, ..self.keep.get().unwrap_or_default() };
         let state = state_directory().ok();
         let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
@@ -148,13 +148,7 @@ impl ForgetArgs {
         }
         // A name that is ambiguous or out of date must not cost another volume all its backups.
         if self.all && (volumes.len() > 1 || volumes[0].1 != *name) {
-            let message =
-                format!("nothing was deleted: {name:?} is not the name of just one volume");
-            let note = |(id, now): &(_, String)| format!("{id} is now {}", human::name(now));
-            let notes = volumes.iter().map(note);
-            return Err(notes
-                .fold(Failure::new(CONFLICT, message), Failure::note)
-                .hint("give the identity of the volume in place of its name"));
+            return Err(unclear_name(name, &volumes));
         }
         Ok([(volumes.remove(0).0, self.ids.clone())].into())
     }

@@ -147,3 +147,16 @@ fn a_copy_does_not_take_the_place_of_its_original() {
     }
     assert!(site.listed(&second).is_none());
 }
+
+#[test]
+fn a_prune_by_name_spares_the_volume_that_once_had_it() {
+    let site = start(&noise(1, CHUNK));
+    let first = site.backup_id("backup r");
+    site.run("volume rename db store");
+    site.report("backup r");
+    site.repo("prune r db --keep last:1", 3, "is now store");
+    site.run("volume create db --size=4KiB");
+    let [older, _] = [(); 2].map(|()| site.backup_id("backup r db"));
+    site.repo("prune r db --keep last:1", 0, "");
+    assert!(site.listed(&first).is_some() && site.listed(&older).is_none());
+}
