@@ -13,7 +13,7 @@ use crate::id::from_hex;
 use crate::limits::format::VERSION;
 use crate::piece::Role;
 use crate::repository::{read_sealed, seal};
-use crate::{Backup, Id, LiveVolume, Repository, Result, VolumeId};
+use crate::{Backup, Id, LiveVolume, Repository, Result, Settings, VolumeId};
 
 /// The volumes that had backups when a run looked, and that its cluster may have deleted since.
 #[derive(Debug)]
@@ -79,11 +79,11 @@ impl Repository {
 
 impl Census<'_> {
     /// Records the volumes that are not among `all`. Writes nothing if that is known already.
-    /// Returns their directories and names.
+    /// Returns their directories, and the names and settings of their last manifests.
     ///
     /// # Errors
     /// The store fails.
-    pub async fn record(self, all: &[LiveVolume]) -> Result<Vec<(VolumeId, String)>> {
+    pub async fn record(self, all: &[LiveVolume]) -> Result<Vec<(VolumeId, String, Settings)>> {
         let Self { repository, cluster, last_manifests } = self;
         let (paths, previous) = repository.records(cluster).await?;
         // A restore can move a volume from its own directory into an older one.
@@ -103,7 +103,8 @@ impl Census<'_> {
                 deleted.insert(*id, Deletion { sequence: last.sequence, since });
             }
         }
-        let names = deleted.keys().map(|id| (*id, last_manifests[id].volume.clone())).collect();
+        let gone = last_manifests.into_iter().filter(|(id, _)| deleted.contains_key(id));
+        let names = gone.map(|(id, last)| (id, last.volume, last.settings)).collect();
         if deleted == previous.deleted {
             return Ok(names);
         }

@@ -251,7 +251,12 @@ impl Run<'_> {
         })?;
         let Some(time) = self.keep.and_then(|keep| keep.keep_deleted) else { return Ok(()) };
         let options = PruneOptions { keep_deleted: Some(time), ..PruneOptions::default() };
-        for (directory, name) in deleted {
+        for (directory, name, settings) in deleted {
+            // Another job, with another time, may be in charge of the other volumes.
+            let labels = &self.selection.labels;
+            if labels.iter().any(|(label, value)| settings.labels.get(label) != Some(value)) {
+                continue;
+            }
             let state = self.state_directory();
             let pruned = prune(repository, directory, &name, &options, state, progress).await;
             if let Err(failure) = pruned {
