@@ -2,6 +2,7 @@
 //!
 //! In each cluster, a directory belongs to the volume that has made its last manifest there. A new
 //! volume gets a new directory. Only a restored volume takes one over, if the owner is gone.
+//! It must have no other past, to which a rollback could return.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +13,9 @@ use crate::error::catch_damage;
 use crate::limits::FORMER_NAMES_MAX;
 use crate::repository::VolumeStore;
 use crate::{Backup, Repository, Result, Snapshot, VolumeId};
+
+/// How the snapshots begin that keep what a restore has replaced.
+const REPLACED_PREFIX: &str = "before-restore-";
 
 /// One volume of a cluster, whatever its name is.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -82,31 +86,41 @@ impl<'a> Homes<'a> {
         let is_own = |last: &Backup| volume.has_made(last, snapshots);
         let last_in = async |id| repository.volume(id).last_manifest(Some(cluster)).await;
 
+        // The last manifest of another volume of this cluster, which this one may succeed.
+        let mut original = None;
         if let Some(id) = volume.restored_from {
-            let is_gone =
-                |last: &Backup| all.is_some_and(|all| all.iter().all(|it| !it.may_have_made(last)));
-            let last = match last_in(id).await? {
+            match last_in(id).await? {
                 Some(last) if is_own(&last) => return Ok(self.continuing(volume, &last, true)),
-                Some(last) => Some(last).filter(is_gone),
-                None => repository.volume(id).last_manifest(None).await?,
-            };
-            if let Some(last) = last {
-                return Ok(self.continuing(volume, &last, false));
+                Some(_) if snapshots.iter().any(|it| it.name.starts_with(REPLACED_PREFIX)) => {}
+                Some(last) => original = Some(last),
+                // The backups of each cluster count apart, so this volume displaces none.
+                None => {
+                    if let Some(last) = repository.volume(id).last_manifest(None).await? {
+                        return Ok(self.continuing(volume, &last, false));
+                    }
+                }
             }
         }
         // Most volumes still have their first name, and need no search.
-        if let Some(last) = last_in(repository.volume_id(&volume.name)).await?.filter(is_own) {
-            return Ok(self.continuing(volume, &last, true));
+        let mut own = last_in(repository.volume_id(&volume.name)).await?.filter(is_own);
+        if own.is_none() {
+            if self.last_manifests.is_none() {
+                self.last_manifests = Some(repository.last_manifests(cluster).await?);
+            }
+            let known = self.last_manifests.iter().flatten();
+            let found = known.filter(|(_, last)| is_own(last)).max_by_key(|(_, it)| it.sequence);
+            // The search can be hours old.
+            if let Some(id) = found.map(|(id, _)| *id) {
+                own = last_in(id).await?.filter(is_own);
+            }
         }
-        if self.last_manifests.is_none() {
-            self.last_manifests = Some(repository.last_manifests(cluster).await?);
-        }
-        let known = self.last_manifests.iter().flatten();
-        let found = known.filter(|(_, last)| is_own(last)).max_by_key(|(_, last)| last.sequence);
-        // The search can be hours old.
-        if let Some(id) = found.map(|(id, _)| *id)
-            && let Some(last) = last_in(id).await?.filter(is_own)
+        if let (Some(last), Some(all)) = (&original, all)
+            && own.is_none()
+            && all.iter().all(|it| !it.may_have_made(last))
         {
+            return Ok(self.continuing(volume, last, false));
+        }
+        if let Some(last) = own {
             return Ok(self.continuing(volume, &last, true));
         }
 

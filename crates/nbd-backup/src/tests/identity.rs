@@ -87,3 +87,15 @@ async fn a_volume_counts_as_deleted_only_until_its_next_backup() {
     world.backup_as(&volume, &[]).await.unwrap();
     assert_eq!(world.prune_with(keeping(Duration::ZERO)).await.unwrap().kept, 2);
 }
+
+#[tokio::test]
+async fn a_volume_with_a_directory_takes_no_other_of_its_cluster() {
+    let mut deleted = World::new(4096).await;
+    deleted.backup_as(&live("db", 1), &[]).await.unwrap();
+    let mut world = deleted.with_new_volume(4096);
+    world.backup_as(&live("db", 2), &[]).await.unwrap();
+    let (own, restored) =
+        (world.id, LiveVolume { restored_from: Some(deleted.id), ..live("db", 2) });
+    world.backup_as(&restored, &[]).await.unwrap();
+    assert!(world.id == own && own != deleted.id);
+}

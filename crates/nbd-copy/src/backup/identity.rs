@@ -23,9 +23,10 @@ pub(crate) fn identity_of(cluster_id: &str, snapshot: &nbd_api::Snapshot) -> Sna
 }
 
 /// The value of [`RESTORED_LABEL`]. It names `volume` too, so a copy of the label has no effect.
+/// It names the branch, because a rollback can undo the restore.
 pub(crate) fn restored_label(volume: &Volume, repository: Id, directory: VolumeId) -> String {
     let created = volume.created.unwrap_or_default().as_millisecond();
-    format!("{repository}-{directory}-{}-{created}", volume.id)
+    format!("{repository}-{directory}-{}-{created}-{}", volume.id, volume.branch_or_id())
 }
 
 /// `volume`, as the repository with this ID sees it.

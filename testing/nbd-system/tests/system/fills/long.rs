@@ -2,7 +2,7 @@
 //!
 //! Volumes are written, renamed, deleted and created again under the same names. Backups, prunes and
 //! restores run in between, and many are killed. The model knows each volume's *line*, which a rename
-//! and a restore continue. After each step:
+//! and the restore of a missing volume continue. After each step:
 //!
 //! - The newest backup of each line is listed, and no two lines share an identity.
 //! - Each volume has the content that the model expects.
@@ -30,6 +30,8 @@ const STEPS: usize = 120;
 #[derive(Clone, PartialEq, Eq)]
 struct Content {
     line: usize,
+    /// Whether the volume was restored, and has had no backup since.
+    is_heir: bool,
     bytes: Vec<u8>,
 }
 
@@ -88,7 +90,7 @@ impl History {
     /// An attach creates a missing volume. Some clients write nothing.
     fn attach(&mut self, name: &'static str) {
         self.lines += 1;
-        let empty = Content { line: self.lines, bytes: vec![0; CHUNKS * CHUNK] };
+        let empty = Content { line: self.lines, is_heir: false, bytes: vec![0; CHUNKS * CHUNK] };
         let content = self.volumes.entry(name).or_insert(empty);
         let mut client = self.site.cluster.front().connect(name).unwrap();
         for _ in 0..self.random.random_range(0..4) {
@@ -112,8 +114,8 @@ impl History {
         let backup = self.backups.iter().find(|backup| backup.id == *id).unwrap();
         let (name, wanted) = (backup.name, backup.content.clone());
         let before = self.volumes.get(name).cloned();
-        // The line would fork, or the restore could keep an equal volume of another line.
-        let is_other_line = before.as_ref().is_some_and(|it| it.line != wanted.line);
+        // The line would fork, or the restore could keep an equal volume that has no line yet.
+        let is_other_line = before.as_ref().is_some_and(|it| it.line != wanted.line || it.is_heir);
         if self.volumes.iter().any(|(other, it)| *other != name && it.line == wanted.line)
             || is_other_line && before.as_ref().is_some_and(|it| it.bytes == wanted.bytes)
         {
@@ -140,13 +142,20 @@ impl History {
                 self.site.run(&line, 0, "");
             }
         });
-        if let Some(before) = before.filter(|before| before.bytes != wanted.bytes) {
+        if let Some(before) = before.as_ref().filter(|before| before.bytes != wanted.bytes) {
             let snapshots = self.site.api.get(&format!("/volumes/{name}/snapshots?limit=1000"));
             let exports = snapshots["items"].as_array().unwrap().iter().map(|it| &it["export"]);
             let mut saved = exports.filter_map(Value::as_str).filter(|it| it.contains("@before-"));
             assert!(saved.any(|it| read(&server, it).as_ref() == Some(&before.bytes)));
         }
-        self.volumes.insert(name, wanted);
+        // An overwritten volume keeps its line. One that has none yet succeeds nobody any more.
+        self.lines += 1;
+        let (line, is_heir) = match before {
+            None => (wanted.line, true),
+            Some(before) if before.is_heir => (self.lines, false),
+            Some(before) => (before.line, false),
+        };
+        self.volumes.insert(name, Content { line, is_heir, bytes: wanted.bytes });
     }
 
     fn check(&mut self) {
@@ -159,6 +168,8 @@ impl History {
                     self.volumes.get_key_value(entry["volume"].as_str().unwrap()).unwrap();
                 let (id, identity, content) =
                     (id.clone(), entry["identity"].clone(), content.clone());
+                let name = *name;
+                self.volumes.get_mut(name).unwrap().is_heir = false;
                 self.backups.push(Backup { id, name, identity, content });
             }
         }

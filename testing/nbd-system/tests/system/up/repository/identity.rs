@@ -161,3 +161,24 @@ fn a_prune_by_name_spares_the_volume_that_once_had_it() {
     site.repo("prune r db --keep last:1", 0, "");
     assert!(site.listed(&first).is_some() && site.listed(&older).is_none());
 }
+
+#[test]
+fn an_undone_restore_displaces_nothing() {
+    for (has_backup, backs_up_between) in [(true, false), (false, false), (false, true)] {
+        let site = start(&noise(1, CHUNK));
+        let last = site.backup_id("backup r");
+        site.remove("db");
+        site.create("db", CHUNK, &[], &noise(2, CHUNK));
+        let own = has_backup.then(|| site.identity(&site.backup_id("backup r")));
+        site.report(&format!("restore r db --overwrite --at {last}"));
+        let mut names = site.snapshots().into_iter().map(|it| it["name"].clone());
+        let saved = names.find(|it| it.as_str().unwrap().starts_with("before-")).unwrap();
+        if backs_up_between {
+            site.report("backup r --keep last:1");
+        }
+        site.run(&format!("volume rollback db {}", saved.as_str().unwrap()));
+        let identity = site.identity(&site.backup_id("backup r --keep last:1"));
+        assert_ne!(identity, site.identity(&last));
+        assert!(own.is_none_or(|own| own == identity));
+    }
+}
