@@ -62,6 +62,9 @@ pub(crate) struct Identity {
     pub(crate) former_names: Vec<String>,
     /// The first release put namesakes into one directory. Backups before this time are theirs.
     pub(crate) begins: Option<Timestamp>,
+    /// A restored volume uses this directory only until it is known whether its original is gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) provisional: bool,
 }
 
 impl<'a> Homes<'a> {
@@ -114,14 +117,19 @@ impl<'a> Homes<'a> {
                 own = last_in(id).await?.filter(is_own);
             }
         }
+        let is_free =
+            own.as_ref().is_none_or(|own| own.identity.as_ref().is_some_and(|it| it.provisional));
         if let (Some(last), Some(all)) = (&original, all)
-            && own.is_none()
+            && is_free
             && all.iter().all(|it| !it.may_have_made(last))
         {
             return Ok(self.continuing(volume, last, false));
         }
+        let provisional = is_free && original.is_some() && all.is_none();
         if let Some(last) = own {
-            return Ok(self.continuing(volume, &last, true));
+            let mut home = self.continuing(volume, &last, true);
+            home.identity.provisional = provisional;
+            return Ok(home);
         }
 
         let (mut directory_name, mut number) = (volume.name.clone(), 1);
@@ -129,7 +137,8 @@ impl<'a> Homes<'a> {
             let directory = repository.volume_id(&directory_name);
             if repository.volume(directory).list_manifests().await?.is_empty() {
                 let origin = volume.origin.clone();
-                let identity = Identity { origin, former_names: Vec::new(), begins: None };
+                let identity =
+                    Identity { origin, former_names: Vec::new(), begins: None, provisional };
                 return Ok(Home { directory, is_namesake: number > 1, directory_name, identity });
             }
             if let Some(last) = last_in(directory).await?.filter(is_own) {
@@ -154,7 +163,12 @@ impl<'a> Homes<'a> {
             directory: self.repository.directory_of(last),
             is_namesake: false,
             directory_name: last.directory_name.clone(),
-            identity: Identity { origin: volume.origin.clone(), former_names, begins },
+            identity: Identity {
+                origin: volume.origin.clone(),
+                former_names,
+                begins,
+                provisional: false,
+            },
         }
     }
 }

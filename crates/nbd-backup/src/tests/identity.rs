@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::testing::{World, live};
-use crate::{Deletions, LiveVolume, PruneOptions};
+use crate::{Deletions, Homes, LiveVolume, PruneOptions};
 
 /// A volume `db` with three backups that record only its name.
 async fn first_release() -> World {
@@ -98,4 +98,20 @@ async fn a_volume_with_a_directory_takes_no_other_of_its_cluster() {
         (world.id, LiveVolume { restored_from: Some(deleted.id), ..live("db", 2) });
     world.backup_as(&restored, &[]).await.unwrap();
     assert!(world.id == own && own != deleted.id);
+}
+
+#[tokio::test]
+async fn a_restored_volume_finds_its_history_after_an_outage() {
+    let mut deleted = World::new(4096).await;
+    deleted.backup_as(&live("db", 1), &[]).await.unwrap();
+    let (mut world, repository) = (deleted.with_new_volume(4096), deleted.open().await);
+    let restored = LiveVolume { restored_from: Some(deleted.id), ..live("db", 2) };
+    for _ in 0..2 {
+        let home = Homes::new(&repository, "a").find(&restored, &[], None).await.unwrap();
+        assert_ne!(home.directory, deleted.id);
+        world.options.home = Some(home);
+        world.backup().await.unwrap();
+    }
+    world.backup_as(&restored, &[]).await.unwrap();
+    assert_eq!(world.id, deleted.id);
 }

@@ -328,7 +328,9 @@ impl Run<'_> {
             update.labels.insert(LAST_BACKUP_LABEL.to_owned(), Some(format!("{time:.0}")));
         }
         // The original still existed. This copy must not take its place after its deletion either.
-        if live.restored_from.is_some_and(|it| it != self.repository.directory_of(backup)) {
+        // Without the whole list, a later run decides.
+        let directory = self.repository.directory_of(backup);
+        if self.all.is_some() && live.restored_from.is_some_and(|it| it != directory) {
             update.labels.insert(RESTORED_LABEL.to_owned(), None);
         }
         let volume = &volume.name;
