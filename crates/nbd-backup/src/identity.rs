@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::catch_damage;
 use crate::limits::FORMER_NAMES_MAX;
 use crate::repository::VolumeStore;
-use crate::{Backup, Repository, Result, Snapshot, VolumeId};
+use crate::{Backup, Listing, Repository, Result, Snapshot, VolumeId};
 
 /// How the snapshots begin that keep what a restore has replaced.
 const REPLACED_PREFIX: &str = "before-restore-";
@@ -216,6 +216,16 @@ impl Backup {
             self.origin() != Some(&identity.origin)
                 && identity.begins.is_some_and(|begins| self.snapshot.created < begins)
         })
+    }
+}
+
+impl Listing {
+    /// The newest backup of another volume than that of `backup`, in a directory that the first
+    /// release has mixed.
+    #[must_use]
+    pub fn namesake_of(&self, backup: &Backup) -> Option<&Backup> {
+        let is_predecessor = backup.is_of_predecessor(&self.backups);
+        self.backups.iter().rfind(|it| it.is_of_predecessor(&self.backups) != is_predecessor)
     }
 }
 

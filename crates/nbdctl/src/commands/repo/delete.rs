@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{LIST_HINT, ListedVolume, Selection, Target, find_volumes, unclear_name};
 use crate::api::ApiFlags;
 use crate::copying::{KeepFlags, ProgressDisplay, print_json};
-use crate::failure::{Failure, NOT_FOUND};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::human;
 use crate::output::terminal;
 use crate::user_dirs::state_directory;
@@ -149,6 +149,15 @@ impl ForgetArgs {
         // A name that is ambiguous or out of date must not cost another volume all its backups.
         if self.all && (volumes.len() > 1 || volumes[0].1 != *name) {
             return Err(unclear_name(name, &volumes));
+        }
+        if self.all {
+            let listing = repository.list(volumes[0].0).await?;
+            if listing.backups.last().is_some_and(|it| listing.namesake_of(it).is_some()) {
+                let message =
+                    format!("nothing was deleted: {name:?} has backups of an earlier volume too");
+                return Err(Failure::new(CONFLICT, message)
+                    .hint("give the IDs of the backups; `nbdctl repo list REPO` shows them"));
+            }
         }
         Ok([(volumes.remove(0).0, self.ids.clone())].into())
     }
