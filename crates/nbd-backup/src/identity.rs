@@ -230,6 +230,17 @@ impl Listing {
 }
 
 impl Repository {
+    /// Like [`Listing::namesake_of`]. Reads nothing if `backup` shows that there is none.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn namesake_of(&self, backup: &Backup) -> Result<Option<Backup>> {
+        if backup.identity.as_ref().is_some_and(|it| it.begins.is_none()) {
+            return Ok(None);
+        }
+        Ok(self.list(self.directory_of(backup)).await?.namesake_of(backup).cloned())
+    }
+
     /// The last manifest that `cluster` has in each directory that can be read.
     pub(crate) async fn last_manifests(&self, cluster: &str) -> Result<BTreeMap<VolumeId, Backup>> {
         let cluster = cluster.to_owned();

@@ -91,7 +91,22 @@ impl BackupChoice {
             let (name, now) = (human::name(name), human::name(now));
             progress.warn(&format!("warning: {name} was renamed; its later backups are of {now}"));
         }
-        found.for_each(|other| warn_of_namesake(name, &other, progress));
+        let mut others = Vec::from_iter(found);
+        if time.is_some() {
+            // The volume that the user means may have only later backups.
+            let mut later = catalog.find(name, None).await?;
+            later.retain(|it| repository.directory_of(it) != directory);
+            later.extend(repository.namesake_of(&backup).await?);
+            for other in later {
+                let place = repository.directory_of(&other);
+                if others.iter().all(|it| repository.directory_of(it) != place) {
+                    others.push(other);
+                }
+            }
+        }
+        for other in &others {
+            warn_of_namesake(name, other, progress);
+        }
         Ok(Some(backup))
     }
 

@@ -46,6 +46,7 @@ async fn a_namesake_that_the_first_release_has_backed_up_displaces_nothing() {
     let repository = new.open().await;
     let found = repository.catalog().await.unwrap().find("db", None).await.unwrap();
     assert!(found.iter().map(|it| it.id).eq([newest, last]));
+    assert_eq!(repository.namesake_of(&found[0]).await.unwrap().unwrap().id, last);
     let listing = repository.list(new.id).await.unwrap();
     assert!(found.iter().map(|it| listing.namesake_of(it).unwrap().id).eq([last, newest]));
 }

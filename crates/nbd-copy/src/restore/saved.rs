@@ -195,9 +195,15 @@ async fn of_all_volumes(
     progress: &Progress,
 ) -> Result<Vec<Backup>, Failure> {
     let (mut backups, mut deletions) = (Vec::new(), Deletions::new(repository));
+    // The newest backups of the volumes that had none at the chosen time.
+    let mut later = Vec::<Backup>::new();
     for volume in repository.volumes().await? {
         let backup = match options.choice.find(repository, volume).await {
             Ok(Some(backup)) => backup,
+            Ok(None) if matches!(options.choice.at, Some(At::Time(_))) => {
+                later.extend(repository.find(volume, None).await?);
+                continue;
+            }
             Ok(None) => continue,
             Err(failure) => {
                 failed.add(&volume.to_string(), failure, progress)?;
@@ -229,6 +235,14 @@ async fn of_all_volumes(
         }
         is_namesake
     });
+    if !matches!(options.choice.at, Some(At::Id(_))) {
+        for backup in &backups {
+            let mixed = repository.namesake_of(backup).await?;
+            for other in later.iter().filter(|it| it.volume == backup.volume).chain(&mixed) {
+                warn_of_namesake(&backup.volume, other, progress);
+            }
+        }
+    }
     Ok(backups)
 }
 

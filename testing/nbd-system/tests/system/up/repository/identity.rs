@@ -182,3 +182,18 @@ fn an_undone_restore_displaces_nothing() {
         assert!(own.is_none_or(|own| own == identity));
     }
 }
+
+#[test]
+fn a_time_that_only_an_older_namesake_reaches_gets_a_warning() {
+    let site = start(&noise(1, CHUNK));
+    let time = site.report("backup r")["time"].as_str().unwrap().to_owned();
+    site.remove("db");
+    // A time without a fraction includes its whole second.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    site.run("volume create db --size=64KiB");
+    let later = site.backup_id("backup r db");
+    for names in ["r db", "r"] {
+        let line = format!("restore {names} --check --at {time}");
+        site.copy(&line, 0, &["another volume has had the name db", &later]);
+    }
+}
