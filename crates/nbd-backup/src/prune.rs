@@ -19,6 +19,9 @@ use crate::pack::Mark;
 use crate::repository::VolumeStore;
 use crate::{Backup, Deletions, Error, Id, Progress, Repository, Result, VolumeId};
 
+/// A store rounds its times down by up to this much.
+const STORE_CLOCK_STEP: Duration = Duration::from_secs(2);
+
 /// Which backups a prune deletes. The default deletes none, but only unused packs.
 #[derive(Debug, Clone, Default)]
 pub struct PruneOptions {
@@ -96,7 +99,7 @@ impl Prune<'_> {
     async fn run(mut self, now: Timestamp) -> Result<PruneReport> {
         let volume = self.volume;
         let ((names, marked), leased) = (volume.list_backups().await?, volume.leased(now).await?);
-        let kept = self.choose(&names, &marked, &leased).await?;
+        let kept = self.choose(&names, &marked, &leased, now).await?;
         let kept_names: BTreeSet<_> = kept.iter().map(Backup::name).collect();
         let unwanted = names.iter().filter(|name| !kept_names.contains(name));
         let unwanted = unwanted.map(|name| volume.manifest_path(*name));
@@ -129,6 +132,7 @@ impl Prune<'_> {
         names: &[ManifestName],
         marked: &BTreeSet<Id>,
         leased: &Leased,
+        now: Timestamp,
     ) -> Result<Vec<Backup>> {
         let options = self.options;
         let PruneOptions { forget, forget_all, .. } = options;
@@ -159,7 +163,7 @@ impl Prune<'_> {
             }
         }
 
-        let ended = self.ended_clusters(&kept, partial.as_ref()).await?;
+        let ended = self.ended_clusters(&kept, partial.as_ref(), now).await?;
         let has_ended = |it: &Backup| ended.contains(&it.snapshot.cluster);
         let mut expired = options.expired(&kept, |it| !has_ended(it));
         if let Some(newest) = kept.last().filter(|_| !expired.is_empty()) {
@@ -187,6 +191,7 @@ impl Prune<'_> {
         &self,
         backups: &[Backup],
         partial: Option<&Backup>,
+        now: Timestamp,
     ) -> Result<BTreeSet<String>> {
         let mut ended = BTreeSet::new();
         let Some(time) = self.options.keep_deleted else { return Ok(ended) };
@@ -194,10 +199,11 @@ impl Prune<'_> {
         for backup in backups.iter().chain(partial) {
             newest.insert(&backup.snapshot.cluster, backup);
         }
+        let now = now.checked_add(STORE_CLOCK_STEP).unwrap_or(now);
         let mut deletions = Deletions::new(self.repository);
         for (cluster, backup) in newest {
             let end = deletions.since(backup).await?.and_then(|it| it.checked_add(time).ok());
-            if end.is_some_and(|end| end <= Timestamp::now()) {
+            if end.is_some_and(|end| end <= now) {
                 ended.insert(cluster.clone());
             }
         }

@@ -99,7 +99,9 @@ impl Census<'_> {
             let is_owned = !has_moved && all.iter().any(|volume| volume.may_have_made(last));
             if !is_owned && all.iter().all(|volume| volume.restored_from != Some(*id)) {
                 let known = previous.deleted.get(id).filter(|it| it.sequence == last.sequence);
-                let since = known.map_or_else(Timestamp::now, |known| known.since);
+                // This machine's clock may be behind, but the volume existed at its last snapshot.
+                let now = Timestamp::now().max(last.snapshot.created);
+                let since = known.map_or(now, |known| known.since);
                 deleted.insert(*id, Deletion { sequence: last.sequence, since });
             }
         }

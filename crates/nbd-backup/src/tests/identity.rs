@@ -5,6 +5,9 @@ use std::time::Duration;
 use crate::testing::{World, live};
 use crate::{Deletions, Homes, LiveVolume, PruneOptions};
 
+/// In minutes. The clock of the store starts in 1970.
+const CENTURY: u64 = 100 * 365 * 24 * 60;
+
 /// A volume `db` with three backups that record only its name.
 async fn first_release() -> World {
     let world = World::new(4096).await;
@@ -66,6 +69,7 @@ async fn two_clusters_that_continue_one_volume_stay_incremental() {
     // The deletion of the copy says nothing about the original.
     let repository = copy.open().await;
     repository.census("b").await.unwrap().record(&[]).await.unwrap();
+    copy.store.pass_minutes(CENTURY);
     let options = PruneOptions { keep_deleted: Some(Duration::ZERO), ..Default::default() };
     let report = copy.prune_with(options).await.unwrap();
     assert!(report.deleted.iter().map(|it| &it.snapshot.cluster).eq(["b", "b"]));
@@ -88,6 +92,7 @@ async fn a_volume_counts_as_deleted_only_until_its_next_backup() {
     let keeping = |time| PruneOptions { keep_deleted: Some(time), ..Default::default() };
     assert_eq!(world.prune_with(keeping(Duration::from_hours(1))).await.unwrap().kept, 1);
     world.backup_as(&volume, &[]).await.unwrap();
+    world.store.pass_minutes(CENTURY);
     assert_eq!(world.prune_with(keeping(Duration::ZERO)).await.unwrap().kept, 2);
 }
 
@@ -117,4 +122,21 @@ async fn a_restored_volume_finds_its_history_after_an_outage() {
     }
     world.backup_as(&restored, &[]).await.unwrap();
     assert_eq!(world.id, deleted.id);
+}
+
+#[tokio::test]
+async fn the_clock_of_a_client_does_not_end_a_deleted_volume() {
+    let options = PruneOptions { keep_deleted: Some(Duration::ZERO), ..Default::default() };
+    // This client is first ahead of the store, and then behind the cluster.
+    for (clock, centuries) in [("2001-01-01T00:00:00Z", 0), ("2150-01-01T00:00:00Z", 1)] {
+        let mut world = World::new(4096).await;
+        world.volume.edit(|it| it.clock = clock.parse().unwrap());
+        world.backup_as(&live("db", 1), &[]).await.unwrap();
+        let repository = world.open().await;
+        repository.census("a").await.unwrap().record(&[]).await.unwrap();
+        world.store.pass_minutes(centuries * CENTURY);
+        assert_eq!(world.prune_with(options.clone()).await.unwrap().kept, 1);
+        world.store.pass_minutes(CENTURY);
+        assert_eq!(world.prune_with(options.clone()).await.unwrap().kept, 0);
+    }
 }
