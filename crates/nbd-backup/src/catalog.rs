@@ -14,6 +14,8 @@ pub struct Catalog<'a> {
     repository: &'a Repository,
     /// Each directory, with its newest sound backup.
     directories: Vec<(VolumeId, Result<Option<Backup>>)>,
+    /// The names that [`Self::search`] has found in older manifests.
+    older_names: Vec<(VolumeId, String)>,
 }
 
 impl Repository {
@@ -30,7 +32,8 @@ impl Repository {
             }
             Ok(None)
         };
-        Ok(Catalog { repository: self, directories: self.survey(newest).await? })
+        let directories = self.survey(newest).await?;
+        Ok(Catalog { repository: self, directories, older_names: Vec::new() })
     }
 }
 
@@ -42,10 +45,32 @@ impl Catalog<'_> {
             Ok(Some(newest)) => {
                 let mut former = newest.identity.iter().flat_map(|it| &it.former_names);
                 let had_it = newest.volume == name || *id == first || former.any(|it| it == name);
+                let had_it =
+                    had_it || self.older_names.iter().any(|it| it.0 == *id && it.1 == name);
                 had_it.then_some((*id, newest.volume.as_str()))
             }
             _ => (*id == first).then_some((*id, name)),
         })
+    }
+
+    /// Reads all manifests, unless `name` is known. The backup of a chosen snapshot can have a name
+    /// that the newest manifest lacks.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn search(&mut self, name: &str) -> Result<()> {
+        if self.named(name).next().is_some() {
+            return Ok(());
+        }
+        for (id, newest) in &self.directories {
+            if matches!(newest, Ok(Some(_))) {
+                let listing = self.repository.list(*id).await?;
+                if listing.backups.iter().any(|it| it.volume == name) {
+                    self.older_names.push((*id, name.to_owned()));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The directories whose names are unknown because of an error.

@@ -33,8 +33,8 @@ pub struct PruneOptions {
     pub keep_yearly: usize,
     /// Deletes all backups of a volume that runs have missed for this long.
     pub keep_deleted: Option<Duration>,
-    /// No rule deletes this backup.
-    pub spare: Option<Id>,
+    /// No rule deletes these backups.
+    pub spare: Vec<Id>,
     /// Deletes these backups, even the newest or a damaged one.
     pub forget: Vec<Id>,
     /// Deletes all backups, also an interrupted one.
@@ -176,7 +176,7 @@ impl Prune<'_> {
             expired.retain(|id| broken.contains_key(id) || spare.contains(id));
         }
         expired.extend(kept.iter().filter(|it| has_ended(it)).map(|it| it.id));
-        expired.retain(|id| !marked.contains(id) && options.spare != Some(*id));
+        expired.retain(|id| !marked.contains(id) && !options.spare.contains(id));
         let is_read = |it: &&Backup| leased.contains(it.id) && expired.remove(&it.id);
         self.report.leased = kept.iter().filter(is_read).cloned().collect();
         self.report.deleted.extend(kept.extract_if(.., |backup| expired.contains(&backup.id)));

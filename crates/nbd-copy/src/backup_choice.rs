@@ -52,12 +52,13 @@ impl BackupChoice {
         names: &[&str],
         progress: &Progress,
     ) -> Result<Vec<Backup>, Failure> {
-        let catalog = repository.catalog().await?;
+        let mut catalog = repository.catalog().await?;
         for (directory, error) in catalog.unreadable() {
             progress.warn(&format!("warning: cannot search the volume {directory}: {error}"));
         }
         let mut backups = Vec::new();
         for name in names {
+            catalog.search(name).await?;
             let found = self.find_named(repository, &catalog, name, progress).await?;
             backups.push(found.ok_or_else(|| self.missing(&format!("volume {name:?}")))?);
         }
@@ -75,13 +76,15 @@ impl BackupChoice {
         let time = match self.at {
             None => None,
             Some(At::Time(time)) => Some(time),
-            Some(At::Id(_)) => {
+            Some(At::Id(id)) => {
                 for (volume, _) in volumes {
                     if let Some(backup) = self.find(repository, volume).await? {
                         return Ok(Some(backup));
                     }
                 }
-                return Ok(None);
+                // The backup of a chosen snapshot can be the only one with this name.
+                let Some(volume) = repository.locate(id).await? else { return Ok(None) };
+                return Ok(self.find(repository, volume).await?.filter(|it| it.volume == name));
             }
         };
         let mut found = catalog.find(name, time).await?.into_iter();

@@ -163,9 +163,12 @@ impl Run<'_> {
             }
         };
         self.record(&volume, &report.backup).await;
-        let (directory, spare) = (repository.directory_of(&report.backup), Some(report.backup.id));
+        let directory = repository.directory_of(&report.backup);
         self.reports.push(report);
         if let Some(keep) = self.keep.filter(|keep| keep.has_rules()) {
+            // A run can back up several snapshots of one volume, and reports them all.
+            let reported = self.reports.iter().map(|it| &it.backup);
+            let spare = reported.filter(|it| it.volume == *name).map(|it| it.id).collect();
             let (options, state) = (PruneOptions { spare, ..keep.clone() }, self.state_directory());
             prune(repository, directory, name, &options, state, progress)
                 .await

@@ -165,9 +165,9 @@ impl Selection {
         if self.names.is_empty() {
             chosen.extend(all.iter().map(|id| (*id, id.to_string())));
         } else {
-            let catalog = repository.catalog().await?;
+            let mut catalog = repository.catalog().await?;
             for name in &self.names {
-                let found = find_volumes(&catalog, &all, name)?;
+                let found = find_volumes(&mut catalog, &all, name).await?;
                 if !former_names && found.iter().all(|(_, now)| now != name) {
                     return Err(unclear_name(name, &found));
                 }
@@ -189,8 +189,8 @@ impl Selection {
 
 /// The volumes that have or had `name`, or else the one with this identity. Each comes with its
 /// present name, or with `name` if the user has given the identity.
-fn find_volumes(
-    catalog: &Catalog<'_>,
+async fn find_volumes(
+    catalog: &mut Catalog<'_>,
     all: &[VolumeId],
     name: &str,
 ) -> Result<Vec<(VolumeId, String)>, Failure> {
@@ -198,6 +198,10 @@ fn find_volumes(
     if found.is_empty() && name.len() >= IDENTITY_DIGITS {
         let matching = all.iter().filter(|id| id.to_string().starts_with(name));
         found.extend(matching.map(|id| (*id, name.to_owned())));
+    }
+    if found.is_empty() {
+        catalog.search(name).await?;
+        found.extend(catalog.named(name).map(|(id, now)| (id, now.to_owned())));
     }
     if found.is_empty() {
         return Err(Failure::new(NOT_FOUND, format!("the repository has no volume {name:?}"))

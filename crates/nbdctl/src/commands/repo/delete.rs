@@ -132,7 +132,7 @@ impl ForgetArgs {
     /// The volumes that lose backups, each with the IDs of these.
     async fn find(&self, repository: &Repository) -> Result<BTreeMap<VolumeId, Vec<Id>>, Failure> {
         let (all, name) = (repository.volumes().await?, &self.volume);
-        let mut volumes = find_volumes(&repository.catalog().await?, &all, name)?;
+        let mut volumes = find_volumes(&mut repository.catalog().await?, &all, name).await?;
         if !self.all && volumes.len() > 1 {
             let mut found = BTreeMap::<_, Vec<_>>::new();
             for id in &self.ids {

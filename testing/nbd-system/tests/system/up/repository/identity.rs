@@ -197,3 +197,17 @@ fn a_time_that_only_an_older_namesake_reaches_gets_a_warning() {
         site.copy(&line, 0, &["another volume has had the name db", &later]);
     }
 }
+
+#[test]
+fn the_backup_of_a_chosen_snapshot_is_found_and_outlives_its_run() {
+    let site = start(&noise(1, CHUNK));
+    site.run("snapshot create db monday");
+    site.report("backup r");
+    site.run("volume rename db store");
+    let id = site.backup_id("backup r store@monday");
+    site.copy(&format!("restore r store --check --at {id}"), 0, &[]);
+    site.repo(&format!("forget r store {id}"), 0, "1 backup left");
+    site.copy("backup r store@monday store --keep last:1", 0, &[]);
+    let names = Vec::from_iter(site.backups().iter().map(|it| it["volume"].clone()));
+    assert_eq!(names, ["store", "store"]);
+}
