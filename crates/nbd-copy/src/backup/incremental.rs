@@ -18,7 +18,7 @@ use super::{Selected, Selection, selected, skip, why_unfit};
 use crate::backup_image::BackupImage;
 use crate::endpoint::Endpoint;
 use crate::failure::Failure;
-use crate::failure::FailureKind::{Other, Unavailable};
+use crate::failure::FailureKind::{NotAllowed, Other, Unavailable};
 use crate::human;
 use crate::managed::ManagedCluster;
 use crate::repository::{as_successor, follow, prune};
@@ -121,15 +121,6 @@ fn explain(error: Error) -> Failure {
     }
 }
 
-/// A policy that forbids deletions must not keep the other volumes from their backups.
-fn explain_keep(failure: Failure) -> Failure {
-    let failure = match failure.kind() {
-        crate::FailureKind::NotAllowed => Failure::new(Other, failure.to_string()),
-        _ => failure,
-    };
-    failure.note("the backup is complete; only --keep has failed")
-}
-
 impl Run<'_> {
     /// Backs up the present content of a volume or its chosen snapshot, and then applies `--keep`.
     async fn save(
@@ -170,9 +161,15 @@ impl Run<'_> {
             let reported = self.reports.iter().map(|it| &it.backup);
             let spare = reported.filter(|it| it.volume == *name).map(|it| it.id).collect();
             let (options, state) = (PruneOptions { spare, ..keep.clone() }, self.state_directory());
-            prune(repository, directory, name, &options, state, progress)
-                .await
-                .map_err(explain_keep)?;
+            let pruned = prune(repository, directory, name, &options, state, progress).await;
+            if let Err(failure) = pruned {
+                let failure = failure.note("the backup is complete; only --keep has failed");
+                if failure.kind() != NotAllowed {
+                    return Err(failure);
+                }
+                // A policy that forbids deletions must not cost the other volumes their backups.
+                self.failed.report(name, &failure, progress);
+            }
         }
         Ok(())
     }

@@ -80,7 +80,7 @@ fn the_documented_policy_allows_backups_but_no_destruction() {
     run(job, "backup PROD");
     run(job, "backup PROD --full");
     let refusal = "lack the permission to delete";
-    fails(&mut command(job, "backup PROD --keep monthly:1"), 1, refusal);
+    fails(&mut command(job, "backup PROD --keep monthly:1"), 5, refusal);
     fails(&mut command(job, "repo prune PROD --keep monthly:1"), 5, refusal);
     fails(&mut command(job, "repo forget PROD db --all"), 5, refusal);
     assert_eq!(count(), 6);
