@@ -11,6 +11,8 @@ use nbd_rpc::v1;
 
 use super::volume_list::{Listed, listed};
 use super::volumes::set_schedule;
+use crate::cluster::CallError;
+use crate::overview::placement::fetch_plan;
 use crate::paging::merge_shards;
 use crate::service::problem::{ErrorResponse, incomplete};
 use crate::service::scope::Scope;
@@ -23,10 +25,17 @@ const PAGE_ITEMS: usize = 1000;
 /// The cluster's setting, which a project cannot read elsewhere.
 ///
 /// The driver empties a claim with snapshots by this answer. For such a volume, a process that has
-/// just started therefore asks for the map.
+/// just started therefore asks for the map. Only shard 0 can tell that there is none.
 pub(super) async fn keep_deleted_seconds(api: &Scope, has_snapshots: bool) -> Option<u64> {
     if has_snapshots && api.cluster.map().is_none() {
         let _ = tokio::time::timeout(api.list_deadline(), api.cluster.maps().ask_all()).await;
+    }
+    if has_snapshots && api.cluster.map().is_none() {
+        return match fetch_plan(&api.cluster, api.list_deadline()).await {
+            Ok(plan) => Some(plan.settings.keep_deleted_seconds),
+            Err(CallError::Conflict { .. }) => Some(0),
+            Err(_) => None,
+        };
     }
     api.cluster.map().map(|map| map.keep_deleted.as_secs())
 }

@@ -126,7 +126,9 @@ impl Controller {
 
     /// Lets the cluster keep a volume that no snapshot needs, unless that would shorten its time.
     fn hand_over(&self, found: &VolumeDetails) -> Result<()> {
-        let (name, until) = (found.volume.name.as_str(), end_of_keeping(found));
+        let name = found.volume.name.as_str();
+        // The volume then stays until its own time ends.
+        let Ok(until) = self.end_of_keeping(found.keep_deleted_seconds) else { return Ok(()) };
         if Some(until) < found.volume.claim_kept_until() || self.is_needed(name)? {
             return Ok(());
         }
@@ -135,6 +137,22 @@ impl Controller {
             self.try_delete(name, true)?;
         }
         Ok(())
+    }
+
+    /// The time until which the cluster would keep a volume after a deletion now. A control API of
+    /// an earlier release reports no `seconds` with the volume.
+    fn end_of_keeping(&self, seconds: Option<u64>) -> Result<Timestamp> {
+        let ask = || match self.api.ask(&requests::plan()) {
+            Ok(plan) => Ok(plan.settings.keep_deleted_seconds),
+            // A cluster without a map keeps nothing.
+            Err(error) if error.problem().is_some_and(|it| it.status == 409) => Ok(0),
+            Err(error) => Err(Status::unavailable(format!(
+                "cannot learn how long the cluster keeps deleted volumes, so the volume stays: \
+                 {error}; upgrade the control API, or run `nbdctl health`"
+            ))),
+        };
+        let time = Duration::from_secs(seconds.map_or_else(ask, Ok)?);
+        Ok(Timestamp::now().checked_add(time).unwrap_or(Timestamp::MAX))
     }
 
     /// Whether the volume has a snapshot that must stay.
@@ -161,9 +179,10 @@ impl Controller {
     fn label_as_deleted(&self, mut found: VolumeDetails) -> Result<VolumeDetails> {
         let (volume, name) = (&found.volume, found.volume.name.clone());
         if !volume.is_deleted_claim() {
+            let until = self.end_of_keeping(found.keep_deleted_seconds)?;
             let labels = [
                 (DELETED, Some("true".to_owned())),
-                (KEPT_UNTIL_LABEL, Some(end_of_keeping(&found).to_string())),
+                (KEPT_UNTIL_LABEL, Some(until.to_string())),
                 (KEPT_BRANCH_LABEL, Some(volume.branch_or_id().to_owned())),
                 (KEPT_SCHEDULE_LABEL, volume.snapshot_schedule.clone()),
                 (EMPTYING_LABEL, None),
@@ -224,12 +243,6 @@ fn is_kept(volume: &Volume) -> bool {
     volume.claim_kept_until().is_some_and(|until| Timestamp::now() < until)
 }
 
-/// The time until which the cluster would keep the volume after a deletion now.
-fn end_of_keeping(found: &VolumeDetails) -> Timestamp {
-    let time = Duration::from_secs(found.keep_deleted_seconds.unwrap_or(0));
-    Timestamp::now().checked_add(time).unwrap_or(Timestamp::MAX)
-}
-
 /// A shrink ignores clients, and so does a label.
 fn check_unused(found: &VolumeDetails) -> Result<()> {
     let is_unused = found.attached.unwrap_or(found.sessions) == 0;
@@ -241,4 +254,30 @@ fn in_use(name: &str) -> Status {
         "volume {name:?} is in use: `nbdctl session list` shows its clients, and `nbdctl volume \
          fence` ends a writer whose machine is gone"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_api_client::Client;
+    use nbd_testkit::{ScriptedReply as Reply, ScriptedServer};
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn an_unknown_time_of_keeping_is_not_zero() {
+        let plan = r#"{"map_version": 1, "placement": "manual", "replace_after_seconds": 1,
+            "keep_deleted_seconds": 3600, "actions": [], "obstacles": []}"#;
+        for (reply, expected) in [
+            (Reply::new(200, plan), Ok(true)),
+            (Reply::problem(409, "conflict"), Ok(false)),
+            (Reply::problem(403, "forbidden"), Err(Code::Unavailable)),
+            (Reply::problem(503, "unavailable"), Err(Code::Unavailable)),
+        ] {
+            let server = ScriptedServer::start([reply]);
+            let client = Client::new(server.url.parse().unwrap(), None, None).unwrap();
+            let end = Controller::new(client).end_of_keeping(None);
+            assert_eq!(end.map(|end| Timestamp::now() < end).map_err(|it| it.code()), expected);
+        }
+    }
 }
