@@ -83,7 +83,7 @@ impl ManagedCluster {
         })
     }
 
-    /// Creates a volume with a fill. With the `key` of an earlier run, it returns that run's volume.
+    /// Creates a volume with a fill. The `key` of an earlier run gets that run's volume.
     pub(super) async fn create_filled(
         &self,
         name: &str,

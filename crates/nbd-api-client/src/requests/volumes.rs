@@ -50,7 +50,7 @@ pub fn roll_back(name: &str, body: &RollbackVolume, key: Option<&str>) -> Reques
     Request::post(url(name).then("rollback"), body).with_key(key)
 }
 
-/// The writer ID identifies a repetition. With a `key`, so does another run that creates the volume.
+/// The writer ID identifies a repetition. A `key` also identifies another run of a creation.
 pub fn begin_fill(name: &str, body: &BeginFill, key: Option<&str>) -> Request<Volume> {
     Request::post(url(name).then("fill"), body).with_key(key).repeatable()
 }

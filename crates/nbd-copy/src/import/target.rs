@@ -114,7 +114,7 @@ impl<'a> Target<'a> {
         result
     }
 
-    /// Unless `may_overwrite` is set, the volume must be empty. A volume with a fill needs no claim.
+    /// Unless `may_overwrite` is set, the volume must be empty. A fill needs no claim.
     pub(super) async fn claim(&self, may_overwrite: bool) -> Result<Option<Claim>> {
         let (name, previous) = (&shown_name(&self.options.volume), self.previous.as_deref());
         if self.writer.is_none() {

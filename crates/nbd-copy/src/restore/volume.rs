@@ -309,8 +309,8 @@ impl Restore<'_> {
         Ok(Applied::Restored(kept.filter(|_| is_changed).map(|snapshot| snapshot.name)))
     }
 
-    /// Gives the volume the saved data and settings, and ends its fill. Returns whether the data has
-    /// changed, or `None` if not even a setting has.
+    /// Gives the volume the saved data and settings, and ends its fill. Returns whether the data
+    /// has changed, or `None` if not even a setting has.
     async fn complete(
         &self,
         saved: &SavedVolume,

@@ -104,9 +104,9 @@ impl ControlLeader<'_> {
                 match volume.fill.as_deref() {
                     Some(fill) if fill.is_standby() => {}
                     Some(Fill { kind, source, .. }) => {
-                        info!(volume = id.0, name = %volume.name, ?kind, source, "a fill has begun");
+                        info!(volume = id.0, name = %volume.name, ?kind, source, "began a fill");
                     }
-                    None => info!(volume = id.0, name = %volume.name, "a fill has ended"),
+                    None => info!(volume = id.0, name = %volume.name, "ended a fill"),
                 }
                 Ok(v1::FillReply { volume: Some(wire::volume(&volume)) })
             }

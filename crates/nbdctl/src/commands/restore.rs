@@ -48,8 +48,8 @@ pub(crate) struct Args {
     #[command(flatten)]
     choice: ChoiceFlags,
 
-    /// Replace existing volumes that differ from the backup. Their snapshots and schedules stay, and
-    /// the snapshot before-restore-TIME keeps their content.
+    /// Replace existing volumes that differ from the backup. Their snapshots and schedules stay.
+    /// The snapshot before-restore-TIME keeps their content.
     #[arg(long)]
     overwrite: bool,
 

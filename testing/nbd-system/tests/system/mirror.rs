@@ -235,7 +235,7 @@ fn a_round_never_continues_with_another_snapshot_of_the_same_name() {
     let old = b.read("ro");
     a.write(&[1], 2);
     // The round has attached its snapshot, and knows the changes.
-    let mirror = b.gate.pause(&mut a.mirror(&b, &[]), CHANGES, 1).unwrap();
+    let mirror = b.gate.pause(&mut a.mirror(&b, &[]), CHANGES, 0).unwrap();
     a.write(&[1], 3);
     a.replace_snapshot();
     let (code, errors) = mirror.finish();

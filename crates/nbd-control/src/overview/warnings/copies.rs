@@ -73,7 +73,7 @@ pub(super) fn incomplete(overview: &Overview) -> Vec<HealthWarning> {
                     kind.as_str()
                 ),
                 format!(
-                    "if the command no longer runs, repeat it. To give it up, roll the volume back, \
+                    "if the command has ended, repeat it. To give it up, roll the volume back, \
                      delete it, or run `{}`",
                     Command::new("volume release", &[first]).line(None)
                 ),

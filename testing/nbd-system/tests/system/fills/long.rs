@@ -1,8 +1,8 @@
 //! Random histories of volumes and their backups, against a model.
 //!
-//! Volumes are written, renamed, deleted and created again under the same names. Backups, prunes and
-//! restores run in between, and many are killed. The model knows each volume's *line*, which a rename
-//! and the restore of a missing volume continue. After each step:
+//! Volumes are written, renamed, deleted and created again under the same names. Backups, prunes
+//! and restores run in between, and many are killed. The model knows each volume's *line*, which a
+//! rename and a restore continue. After each step:
 //!
 //! - The newest backup of each line is listed, and no two lines share an identity.
 //! - Each volume has the content that the model expects.

@@ -108,7 +108,7 @@ fn a_restore_moves_only_the_chunks_that_differ() {
     assert!(site.read("ro") == older);
     site.scribble(0..64, 5);
     site.resize(8 * CHUNK);
-    site.run("restore r db --overwrite", 0, " 0B of data transferred");
+    site.run("restore r db --overwrite", 0, " 0 of data transferred");
     assert!(site.read("ro") == newest);
 
     // The volume is shorter than its base, and the wanted backup equals the base beyond that.

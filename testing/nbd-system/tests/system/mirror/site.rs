@@ -12,6 +12,9 @@ use crate::up::support::exits;
 
 pub(crate) const CHUNK: u64 = 64 << 10;
 
+/// The largest read that a server allows.
+const PIECE: usize = 32 << 20;
+
 pub(crate) struct Site {
     pub(crate) api: Snapshots,
     pub(crate) cluster: Cluster,
@@ -129,7 +132,10 @@ impl Site {
     #[track_caller]
     pub(crate) fn read(&self, suffix: &str) -> Vec<u8> {
         let mut client = self.cluster.front().connect(&format!("db@{suffix}")).unwrap();
-        let content = client.read(0, usize::try_from(client.size()).unwrap()).unwrap();
+        let (size, mut content) = (usize::try_from(client.size()).unwrap(), Vec::new());
+        for at in (0..size).step_by(PIECE) {
+            content.extend(client.read(at as u64, PIECE.min(size - at)).unwrap());
+        }
         client.disconnect().unwrap();
         content
     }
