@@ -84,9 +84,17 @@ impl Catalog<'_> {
     /// # Errors
     /// The store fails, or a damaged manifest might be the wanted one.
     pub async fn find(&self, name: &str, at: Option<Timestamp>) -> Result<Vec<Backup>> {
-        let mut found = Vec::new();
+        let (mut found, mut damaged) = (Vec::new(), Vec::new());
         for (id, present_name) in Vec::from_iter(self.named(name)) {
-            let Some(newest) = self.repository.find(id, at).await? else { continue };
+            let newest = match catch_damage(self.repository.find(id, at).await)? {
+                Ok(Some(newest)) => newest,
+                Ok(None) => continue,
+                Err(damage) => {
+                    let last = self.repository.volume(id).list_complete().await?.pop();
+                    damaged.push((last.map(|name| name.sequence), damage));
+                    continue;
+                }
+            };
             let is_plain = newest.volume == name
                 && newest.identity.as_ref().is_none_or(|identity| identity.begins.is_none());
             let all = match is_plain {
@@ -103,6 +111,11 @@ impl Catalog<'_> {
             found.push((same.last().map(|it| it.sequence), has_name, backup));
         }
         found.sort_by_key(|(named, has_name, it)| Reverse((*named, *has_name, it.sequence)));
+        // Older damage must not hide the backups that have started anew because of it.
+        let first = found.first().and_then(|(named, ..)| *named);
+        if let Some((_, damage)) = damaged.into_iter().find(|(last, _)| *last >= first) {
+            return Err(damage.into());
+        }
         Ok(found.into_iter().map(|(_, _, backup)| backup).collect())
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::catch_damage;
 use crate::limits::FORMER_NAMES_MAX;
 use crate::repository::VolumeStore;
-use crate::{Backup, Listing, Repository, Result, Snapshot, VolumeId};
+use crate::{Backup, Damage, Listing, Repository, Result, Snapshot, VolumeId};
 
 /// How the snapshots begin that keep what a restore has replaced.
 const REPLACED_PREFIX: &str = "before-restore-";
@@ -42,6 +42,8 @@ pub struct Home {
     pub directory: VolumeId,
     /// Whether the directory is new, and another volume with backups has had the name.
     pub is_namesake: bool,
+    /// Set if the directory is new, and nothing can be read in one that may have been the volume's.
+    pub unreadable: Option<Damage>,
     pub(crate) directory_name: String,
     pub(crate) identity: Identity,
 }
@@ -133,16 +135,22 @@ impl<'a> Homes<'a> {
         }
 
         let (mut directory_name, mut number) = (volume.name.clone(), 1);
+        let (mut is_namesake, mut unreadable) = (false, None);
         loop {
             let directory = repository.volume_id(&directory_name);
-            if repository.volume(directory).list_manifests().await?.is_empty() {
+            let store = repository.volume(directory);
+            let Some(newest) = store.list_manifests().await?.pop() else {
                 let origin = volume.origin.clone();
                 let identity =
                     Identity { origin, former_names: Vec::new(), begins: None, provisional };
-                return Ok(Home { directory, is_namesake: number > 1, directory_name, identity });
-            }
+                return Ok(Home { directory, is_namesake, unreadable, directory_name, identity });
+            };
             if let Some(last) = last_in(directory).await?.filter(is_own) {
                 return Ok(self.continuing(volume, &last, true));
+            }
+            match catch_damage(store.read_manifest(newest).await)? {
+                Ok(_) => is_namesake = true,
+                Err(damage) => unreadable = Some(damage),
             }
             number += 1;
             directory_name = format!("{}~{number}", volume.name);
@@ -162,6 +170,7 @@ impl<'a> Homes<'a> {
         Home {
             directory: self.repository.directory_of(last),
             is_namesake: false,
+            unreadable: None,
             directory_name: last.directory_name.clone(),
             identity: Identity {
                 origin: volume.origin.clone(),

@@ -197,6 +197,9 @@ impl Run<'_> {
             let note = format!("note: another volume had the name {name}; its backups count apart");
             cluster.progress.warn(&note);
         }
+        if let Some(damage) = &home.unreadable {
+            cluster.progress.warn(&format!("warning: {name}: {damage}; its backups start anew"));
+        }
         let (directory, settings) = (home.directory, VolumeSettings::from(volume.clone()).into());
         let options = &BackupOptions {
             home: Some(home),
