@@ -12,7 +12,7 @@ use nbd_api::{BACKUP_LABEL, Snapshot, Timestamp, Volume, VolumeDetails};
 use nbd_api_client::requests;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{IS_IMPORTING, IS_STANDBY, Selection, selected, skip};
+use super::{IS_IMPORTING, Selection, selected, skip, why_unfit};
 use crate::endpoint::Endpoint;
 use crate::export::{self, Source};
 use crate::failure::Failure;
@@ -101,8 +101,10 @@ async fn save(
         progress.warn(&format!("{} was deleted", human::name(name)));
         return Ok(None);
     };
-    if standby::source_of(&volume).is_some() {
-        return skip(selection, &volume, IS_STANDBY, progress).map(|()| None);
+    // An image keeps the description, which marks a volume without a fill as unfinished.
+    let is_closed = volume.fill.is_some() || standby::source_of(&volume).is_some();
+    if let Some(why) = why_unfit(&volume).filter(|_| is_closed) {
+        return skip(selection, &volume, why, progress).map(|()| None);
     }
     let live = cluster.attach_to_read(&volume).await?;
     let write = async |endpoint: Endpoint, attached| {
