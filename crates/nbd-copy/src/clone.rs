@@ -13,6 +13,7 @@ use nbd_api::{
     BeginFill, CreateVolume, FillKind, Labels, Snapshot, UpdateVolume, Volume, VolumeSettings,
 };
 use nbd_api_client::{Reply, requests};
+use nbd_model::LimitsChange;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::difference::{Comparison, Ranges};
@@ -29,7 +30,7 @@ use super::{claim, import, verify};
 use crate::human;
 use crate::volume_ref::VolumeRef;
 
-/// Starts the description of a new volume that has no fill. The snapshot's id follows.
+/// Starts the description of a new volume. The snapshot's id follows.
 pub(super) const UNFINISHED: &str = "Do not use: nbdctl volume clone is still copying ";
 
 /// An attached snapshot.
@@ -60,6 +61,9 @@ fn is_unfinished(volume: &Volume) -> bool {
 
 impl CopiedClone<'_> {
     async fn run(&self) -> Result<Reply<Volume>, Failure> {
+        // The cluster sees the limits only after the copy.
+        let (iops, bandwidth) = (self.request.iops_limit, self.request.bandwidth_limit);
+        LimitsChange { iops, bandwidth }.check().map_err(|it| Failure::invalid(it.to_string()))?;
         let begun = self.cluster.details(&self.request.name).await?.map(|details| details.volume);
         if begun.as_ref().is_some_and(|volume| !is_unfinished(volume)) {
             // A run may have died between its last two steps.
@@ -155,8 +159,10 @@ impl CopiedClone<'_> {
             }
             Some(_) => Ok(None),
             None => {
-                let CreateVolume { name, description, labels, .. } = self.request.clone();
-                let (size, description) = (Some(original.content.size()), Some(description));
+                let CreateVolume { name, labels, .. } = self.request.clone();
+                let size = Some(original.content.size());
+                // Scripts wait until this description is gone.
+                let description = Some(format!("{UNFINISHED}{source}"));
                 let begin = BeginFill { size, description, labels, ..begin };
                 match cluster.create_filled(&name, &begin, None).await? {
                     Some(volume) => cluster.attach_filler(volume, &id).await.map(Some),

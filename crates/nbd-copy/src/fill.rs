@@ -12,11 +12,11 @@ use nbd_proto::limits::STRING_BYTES_MAX;
 
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, NotFound};
-use crate::human;
 use crate::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster};
 use crate::snapshots::unique_name;
 use crate::standby::{branch, content_time};
 use crate::writer::{Writer, has_lost_right};
+use crate::{clone, human, restore};
 
 /// The bytes that `@single:ID,resume` adds to the name of a volume.
 const SUFFIX_BYTES: usize = 47;
@@ -31,6 +31,11 @@ pub(super) enum Rival {
 /// Whether a copy of this kind and source has begun `volume`.
 pub(super) fn is_begun(volume: &Volume, kind: FillKind, source: &str) -> bool {
     volume.fill.as_ref().is_some_and(|fill| fill.kind == kind && fill.source == source)
+}
+
+/// Whether a restore or a copied clone has set this description for the time of its work.
+pub fn says_unfinished(description: &str) -> bool {
+    [restore::UNFINISHED, clone::UNFINISHED].iter().any(|mark| description.starts_with(mark))
 }
 
 /// The kind of the copy that has yet to complete `volume`.

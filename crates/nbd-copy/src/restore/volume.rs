@@ -238,9 +238,10 @@ impl Restore<'_> {
 
     async fn create(&self, saved: &SavedVolume) -> Result<(), Failure> {
         let (Self { cluster, progress, .. }, started_at) = (self, Instant::now());
-        let VolumeSettings { description, labels, .. } = saved.settings.clone();
+        let (size, labels) = (Some(saved.size), saved.settings.labels.clone());
+        // Scripts wait until this description is gone.
+        let description = Some(unfinished_description(saved, None));
         let begin = BeginFill::new(FillKind::Restore, &writer::new_id(), &saved.image_id());
-        let (size, description) = (Some(saved.size), Some(description));
         let begin = BeginFill { size, description, labels, ..begin };
         let Some(volume) = cluster.create_filled(&saved.name, &begin, None).await? else {
             return self.create_marked(saved).await;

@@ -1,6 +1,6 @@
 //! `nbdctl volume release`: opens an unfinished volume to clients.
 
-use nbd_api::{EndFill, FillKind};
+use nbd_api::{EndFill, FillKind, UpdateVolume};
 
 use crate::api::requests;
 use crate::failure::{CONFLICT, Failure};
@@ -28,6 +28,12 @@ pub(super) fn run(mut context: CommandContext, name: &str, yes: bool) -> Result<
             terminal::confirm(&question, yes)?;
             let end = EndFill { writer: fill.writer, force: true, snapshot: None };
             reply = context.client.send(&requests::end_fill(name, &end))?;
+            // Backups would skip the volume.
+            if nbd_copy::says_unfinished(&reply.value()?.description) {
+                let update =
+                    UpdateVolume { description: Some(String::new()), ..Default::default() };
+                reply = context.client.send(&requests::update_volume(name, &update))?;
+            }
         }
     }
     context.out.print_response(&reply, |_, _| format!("{shown} admits clients\n"))

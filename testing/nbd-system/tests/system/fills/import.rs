@@ -53,6 +53,17 @@ fn a_new_volume_admits_no_client_before_its_copy_ends() {
 }
 
 #[test]
+fn a_released_copy_is_backed_up() {
+    let site = start(16);
+    let description = || site.api.get("/volumes/copy")["description"].as_str().unwrap().to_owned();
+    site.pause_after_fill(site.command("volume clone db copy --copy")).kill();
+    assert!(description().starts_with("Do not use"));
+    site.run("volume release copy", 0, "admits clients");
+    assert_eq!(description(), "");
+    assert_eq!(site.report("backup r copy")["volume"], "copy");
+}
+
+#[test]
 fn a_release_accepts_the_content_and_ends_the_copy() {
     let site = start(16);
     fs::write(site.cluster.directory().join("image"), [1; 512]).unwrap();

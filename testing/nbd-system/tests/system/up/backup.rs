@@ -70,7 +70,10 @@ impl Site {
 
     /// A copy through the NBD server at `port`.
     pub(super) fn copy_through(&self, port: u16, line: &str) -> Command {
-        let mut command = self.up.nbdctl(&line.split(' ').collect::<Vec<_>>());
+        self.through(self.up.nbdctl(&line.split(' ').collect::<Vec<_>>()), port)
+    }
+
+    pub(super) fn through(&self, mut command: Command, port: u16) -> Command {
         command.arg(format!("--nbd=127.0.0.1:{port}")).current_dir(&self.directory);
         command.env("XDG_STATE_HOME", self.path("state"));
         command
@@ -85,6 +88,11 @@ impl Site {
 
     /// Kills a copy after one of its connections has moved 1 MiB.
     pub(super) fn interrupt(&self, line: &str) {
+        self.interrupt_command(|port| self.copy_through(port, line));
+    }
+
+    /// Like [`Self::interrupt`]. `copy` gets the port of the NBD server.
+    pub(super) fn interrupt_command(&self, copy: impl FnOnce(u16) -> Command) {
         let (listener, server) = (TcpListener::bind("127.0.0.1:0").unwrap(), self.up.nbd);
         let port = listener.local_addr().unwrap().port();
         let has_stalled = Arc::new(AtomicBool::new(false));
@@ -105,7 +113,7 @@ impl Site {
             }
             sockets.iter().for_each(|socket| _ = socket.shutdown(Shutdown::Both));
         });
-        let mut copy = self.copy_through(port, line).spawn().unwrap();
+        let mut copy = copy(port).spawn().unwrap();
         wait_until("the copy to stall", || has_stalled.load(Ordering::SeqCst));
         copy.kill().unwrap();
         assert!(!copy.wait().unwrap().success());
@@ -236,7 +244,7 @@ fn a_restore_replaces_a_volume_only_on_request_and_from_an_intact_image() {
 
 #[test]
 fn interrupted_backups_and_restores_continue() {
-    let site = Site::start("--shards=1");
+    let site = Site::with_snapshots("--shards=1");
     site.create("a", 4096, &[], &noise(1, 4096));
     site.create("large", 8 << 20, &["--description=ours"], &noise(2, 8 << 20));
     let original = site.volumes();
@@ -248,16 +256,13 @@ fn interrupted_backups_and_restores_continue() {
     assert_eq!(fs::read_dir(site.path("b")).unwrap().count(), 2, "the manifest and the images");
     assert_eq!(fs::read_dir(site.path("b/volumes")).unwrap().count(), 2);
 
-    for keeps_journal in [true, false] {
-        exits(&mut site.up.nbdctl(&["volume", "rm", "a", "large", "--force"]), 0);
-        site.interrupt("restore b");
-        assert_eq!(site.list()[1]["fill"]["kind"], "restore");
-        if !keeps_journal {
-            fs::remove_dir_all(site.path("state")).unwrap();
-        }
-        site.copy("restore b", 0, &["keeping a, which equals the backup", "restored 1 volume"]);
-        assert_eq!(site.volumes(), original);
-    }
+    exits(&mut site.up.nbdctl(&["volume", "rm", "a", "large", "--force"]), 0);
+    site.interrupt("restore b");
+    assert_eq!(site.list()[1]["fill"]["kind"], "restore");
+    assert!(site.list()[1]["description"].as_str().unwrap().starts_with("Do not use"));
+    assert!(!site.path("state").exists(), "any machine can continue");
+    site.copy("restore b", 0, &["keeping a, which equals the backup", "restored 1 volume"]);
+    assert_eq!(site.volumes(), original);
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! `nbdctl volume clone --copy`.
 
-use std::fs;
-
 use nbd_model::snapshot::KEEP_LABEL;
 use nbd_testkit::noise;
 use serde_json::{Value, json};
@@ -86,7 +84,7 @@ fn a_killed_copy_is_completed_from_the_same_snapshot() {
 #[test]
 fn another_machine_completes_a_killed_copy() {
     let (site, data) = with_killed_copy();
-    fs::remove_dir_all(site.path("state")).unwrap();
+    assert!(!site.path("state").exists(), "the cluster has all that a repetition needs");
     let temporary = site.snapshots()[0]["export"].as_str().unwrap().to_owned();
     site.run(&format!("snapshot keep {temporary}"));
     site.copy("volume clone db copy --copy", 0, &[]);

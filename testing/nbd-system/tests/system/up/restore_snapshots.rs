@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use nbd_testkit::noise;
+use nbd_testkit::{nbdctl, noise};
 
+use crate::support::gate::Gate;
 use crate::up::backup::Site;
 
 /// Starts a cluster whose volume `v` has the snapshot `old`.
@@ -28,7 +29,7 @@ fn a_restore_keeps_snapshots_and_clones() {
     site.run("volume clone v@new w");
 
     site.interrupt("restore b --overwrite");
-    assert!(site.list()[0]["description"].as_str().unwrap().starts_with("Do not use"));
+    assert_eq!(site.list()[0]["fill"]["kind"], "restore");
     site.copy("restore b --verify", 0, &["restored 1 volume"]);
     assert_eq!(site.volumes()[0], original[0]);
     for name in ["v@new", "w"] {
@@ -46,8 +47,17 @@ fn a_schedule_is_paused_until_the_restore_is_complete() {
     let site = start(&noise(1, 8 << 20));
     site.copy("backup b", 0, &[]);
     site.run("volume set v --snapshots=hourly:1 --description=other");
-    site.interrupt("restore b --overwrite");
+    site.up.connect("v").write(0, &noise(2, 8 << 20)).unwrap();
+    site.wait_detached();
+    // The shard pauses the schedule of a volume with a fill. Without one, the restore does it.
+    let gate =
+        Gate::new(("127.0.0.1", site.up.api_url().rsplit(':').next().unwrap().parse().unwrap()));
+    gate.hide_fills(true);
+    let mut restore = nbdctl();
+    restore.args(["restore", "b", "--overwrite", &format!("--server=127.0.0.1:{}", gate.port)]);
+    site.interrupt_command(|port| site.through(restore, port));
     assert!(site.list()[0]["snapshot_schedule"].is_null());
+    assert!(site.list()[0]["description"].as_str().unwrap().starts_with("Do not use"));
     site.copy("restore b", 0, &["restored 1 volume"]);
     assert_eq!(site.list()[0]["snapshot_schedule"], "hourly:1");
     assert_eq!(site.list()[0]["description"], "ours");
