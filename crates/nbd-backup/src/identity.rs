@@ -46,6 +46,9 @@ pub struct Home {
     pub unreadable: Option<Damage>,
     pub(crate) directory_name: String,
     pub(crate) identity: Identity,
+    /// The highest sequence number of the other directories with this name. The store's clock may
+    /// have stepped back, and the name must still mean the later backup.
+    pub(crate) after: u64,
 }
 
 /// Finds the homes of one cluster's volumes. It searches the whole repository at most once.
@@ -135,7 +138,7 @@ impl<'a> Homes<'a> {
         }
 
         let (mut directory_name, mut number) = (volume.name.clone(), 1);
-        let (mut is_namesake, mut unreadable) = (false, None);
+        let (mut is_namesake, mut unreadable, mut after) = (false, None, 0);
         loop {
             let directory = repository.volume_id(&directory_name);
             let store = repository.volume(directory);
@@ -143,7 +146,14 @@ impl<'a> Homes<'a> {
                 let origin = volume.origin.clone();
                 let identity =
                     Identity { origin, former_names: Vec::new(), begins: None, provisional };
-                return Ok(Home { directory, is_namesake, unreadable, directory_name, identity });
+                return Ok(Home {
+                    directory,
+                    is_namesake,
+                    unreadable,
+                    directory_name,
+                    identity,
+                    after,
+                });
             };
             if let Some(last) = last_in(directory).await?.filter(is_own) {
                 return Ok(self.continuing(volume, &last, true));
@@ -152,6 +162,7 @@ impl<'a> Homes<'a> {
                 Ok(_) => is_namesake = true,
                 Err(damage) => unreadable = Some(damage),
             }
+            after = after.max(newest.sequence);
             number += 1;
             directory_name = format!("{}~{number}", volume.name);
         }
@@ -171,6 +182,7 @@ impl<'a> Homes<'a> {
             directory: self.repository.directory_of(last),
             is_namesake: false,
             unreadable: None,
+            after: 0,
             directory_name: last.directory_name.clone(),
             identity: Identity {
                 origin: volume.origin.clone(),

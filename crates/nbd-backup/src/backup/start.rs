@@ -89,10 +89,11 @@ impl Start {
         }
         // This ranks the backup above the manifest of an earlier run that has yet to arrive.
         let now = u64::try_from(now.as_millisecond()).unwrap_or(0);
+        let after = options.home.as_ref().map_or(0, |home| home.after);
         let backup = Backup {
             version: VERSION,
             id,
-            sequence: names.last().map_or(0, |name| name.sequence).max(now),
+            sequence: names.last().map_or(after, |name| name.sequence).max(now),
             volume: options.volume.clone(),
             directory_name: options.directory_name().to_owned(),
             identity: options.home.as_ref().map(|home| home.identity.clone()),
