@@ -2,6 +2,7 @@
 
 use std::io::Read;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_service::http::client;
@@ -12,6 +13,7 @@ use ureq::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use ureq::http::{self, Method, Request, Response, StatusCode};
 use ureq::{Agent, AsSendBody, Body};
 
+use crate::choice::Choice;
 use crate::token::TokenSource;
 use crate::{Error, ErrorResponse, Server, Token, TransportError, Unreadable, Url};
 
@@ -35,6 +37,7 @@ const EVENT_STREAM: &str = "text/event-stream";
 #[derive(Debug, Clone)]
 pub struct Client {
     server: Server,
+    choice: Arc<Choice>,
     token: Option<TokenSource>,
     agent: Agent,
     /// The TLS directory, if the server needs it.
@@ -82,6 +85,7 @@ impl Client {
         let tls = tls.filter(|_| server.is_https()).map(Tls::open_client).transpose()?;
         let agent = new_agent(tls.clone().unwrap_or_else(Tls::system));
         Ok(Self {
+            choice: Arc::new(Choice::new(&server)),
             server,
             token,
             agent,
@@ -150,16 +154,17 @@ impl Client {
 
     /// Opens a stream of server-sent events.
     pub fn events(&self, url: &Url) -> Result<impl Read + use<>, Error> {
-        let request = self.request(Method::GET, url, EVENT_STREAM)?.body(());
         let agent = self.agent();
+        let server = self.pick(&agent)?;
+        let request = self.request(server, Method::GET, url, EVENT_STREAM)?.body(());
         let request = agent
-            .configure_request(request.map_err(|error| self.lost(false, error.into()))?)
+            .configure_request(request.map_err(|error| lost(server, false, error.into()))?)
             .timeout_recv_response(Some(RESPONSE_TIMEOUT))
             .timeout_per_read(Some(EVENTS_IDLE_TIMEOUT))
             .build();
-        let response = agent.run(request).map_err(|error| self.lost(false, error))?;
+        let response = agent.run(request).map_err(|error| lost(server, false, error))?;
         if response.status() != StatusCode::OK {
-            return Err(self.read_response(false, response).err().unwrap_or(Error::NoEvents));
+            return Err(read_response(server, false, response).err().unwrap_or(Error::NoEvents));
         }
         let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
         if !kind.is_some_and(|kind| kind.starts_with(EVENT_STREAM)) {
@@ -175,26 +180,45 @@ impl Client {
         body: Option<Vec<u8>>,
         key: Option<&str>,
     ) -> Result<ApiResponse, Error> {
+        let agent = self.agent();
         let changes = method != Method::GET;
-        let mut request = self.request(method, url, JSON)?;
-        if let Some(key) = key {
-            request = request.header(nbd_api::IDEMPOTENCY_KEY, key);
-        }
-        let response = match body {
-            Some(body) if body.is_empty() => self.run(request.body(body)),
-            Some(body) => self.run(request.header(CONTENT_TYPE, JSON).body(body)),
-            None => self.run(request.body(())),
+        let send = |server: &Server| {
+            let mut request = self.request(server, method.clone(), url, JSON)?;
+            if let Some(key) = key {
+                request = request.header(nbd_api::IDEMPOTENCY_KEY, key);
+            }
+            let response = match body.as_deref() {
+                Some(body) if body.is_empty() => self.run(&agent, request.body(body)),
+                Some(body) => self.run(&agent, request.header(CONTENT_TYPE, JSON).body(body)),
+                None => self.run(&agent, request.body(())),
+            };
+            let response = response.map_err(|error| lost(server, changes, error));
+            let response = response.and_then(|response| read_response(server, changes, response));
+            if response.as_ref().is_err_and(Error::is_unavailable) {
+                self.choice.pass_over(server);
+            }
+            response
         };
-        self.read_response(changes, response.map_err(|error| self.lost(changes, error))?)
+        // A change without a key may have taken effect, so only its caller may repeat it.
+        let may_repeat = self.choice.has_several() && (!changes || key.is_some());
+        match send(self.pick(&agent)?) {
+            Err(error) if may_repeat && error.is_unavailable() => send(self.pick(&agent)?),
+            result => result,
+        }
+    }
+
+    fn pick(&self, agent: &Agent) -> Result<&Server, Error> {
+        self.choice.pick(agent, self.response_timeout.min(CONNECT_TIMEOUT))
     }
 
     fn request(
         &self,
+        server: &Server,
         method: Method,
         url: &Url,
         accept: &str,
     ) -> Result<http::request::Builder, Error> {
-        let uri = format!("{}{}", self.server, url.text());
+        let uri = format!("{server}{}", url.text());
         let request = Request::builder().method(method).uri(uri).header(ACCEPT, accept);
         Ok(match &self.token {
             Some(token) => request.header(AUTHORIZATION, token.current()?.header()),
@@ -204,9 +228,9 @@ impl Client {
 
     fn run(
         &self,
+        agent: &Agent,
         request: http::Result<Request<impl AsSendBody>>,
     ) -> Result<Response<Body>, ureq::Error> {
-        let agent = self.agent();
         let request = agent.configure_request(request?);
         agent.run(request.timeout_global(Some(self.response_timeout)).build())
     }
@@ -222,21 +246,25 @@ impl Client {
             _ => self.agent.clone(),
         }
     }
+}
 
-    /// `changes` marks a request that modifies the cluster.
-    fn read_response(&self, changes: bool, response: Response<Body>) -> Result<ApiResponse, Error> {
-        let (head, body) = response.into_parts();
-        let body = body.into_with_config().limit(RESPONSE_BYTES_MAX).lossy_utf8(true);
-        let text = body.read_to_string().map_err(|error| self.lost(changes, error))?;
-        if head.status.is_success() {
-            return Ok(ApiResponse { status: head.status.as_u16(), text });
-        }
-        Err(Error::Response(Box::new(ErrorResponse::new(self.server.clone(), &head, &text))))
+/// `changes` marks a request that modifies the cluster.
+fn read_response(
+    server: &Server,
+    changes: bool,
+    response: Response<Body>,
+) -> Result<ApiResponse, Error> {
+    let (head, body) = response.into_parts();
+    let body = body.into_with_config().limit(RESPONSE_BYTES_MAX).lossy_utf8(true);
+    let text = body.read_to_string().map_err(|error| lost(server, changes, error))?;
+    if head.status.is_success() {
+        return Ok(ApiResponse { status: head.status.as_u16(), text });
     }
+    Err(Error::Response(Box::new(ErrorResponse::new(server.clone(), &head, &text))))
+}
 
-    fn lost(&self, changes: bool, cause: ureq::Error) -> Error {
-        Error::Transport(Box::new(TransportError { server: self.server.clone(), changes, cause }))
-    }
+fn lost(server: &Server, changes: bool, cause: ureq::Error) -> Error {
+    Error::Transport(Box::new(TransportError { server: server.clone(), changes, cause }))
 }
 
 fn new_agent(tls: Tls) -> Agent {

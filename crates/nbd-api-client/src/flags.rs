@@ -16,7 +16,8 @@ pub const TLS_ENV: &str = "NBDCTL_TLS";
 #[derive(Debug, Clone, clap::Args)]
 #[group(skip)] // The group would have the name of the type, as do those of other crates.
 pub struct Flags {
-    /// The address of the control API, as `http://HOST:PORT` or `https://HOST:PORT`.
+    /// The address of the control API, as `http://HOST:PORT` or `https://HOST:PORT`. Separate
+    /// several with commas.
     #[arg(long, env = SERVER_ENV, default_value_t = Server::default_address(), value_name = "URL")]
     server: Server,
 

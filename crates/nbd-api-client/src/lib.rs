@@ -3,12 +3,14 @@
 //! - [`requests`], `request`: the operations of the API, with the types of their replies.
 //! - `outage`: the loop that repeats a request.
 //! - `client`, `list`: requests and responses; lists of several pages.
+//! - `choice`: which of several control APIs gets a request.
 //! - `error`: why a request failed.
 //! - `server`, `url`: the validated address of the server; paths and query parameters.
 //! - `token`: bearer tokens and their files.
 //! - `flags`: the flags that the drivers share with `nbdctl`.
 //! - `options`: the settings of a volume as text.
 
+mod choice;
 mod client;
 mod error;
 mod flags;
@@ -30,6 +32,6 @@ pub use list::ListScope;
 pub use options::{SETTING_OPTIONS, parse_bandwidth, set_option};
 pub use outage::{RETRY_DELAY, wait_out};
 pub use request::{Reply, Request};
-pub use server::Server;
+pub use server::{AddressList, Server};
 pub use token::{Token, TokenError, read_small_file};
 pub use url::Url;

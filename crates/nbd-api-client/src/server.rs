@@ -1,23 +1,27 @@
-//! The address of a control API.
+//! The addresses of the control APIs of one cluster.
 
 use std::fmt;
 use std::str::FromStr;
 
 const EXPECTED: &str = "expected http://HOST:PORT or https://HOST:PORT";
 
-/// The base URL of a control API, with a path prefix if a proxy needs one.
+/// Each address costs a thread while none answers.
+const ADDRESSES_MAX: usize = 64;
+
+/// The base URL of a control API, with a path prefix if a proxy needs one. Several URLs, separated
+/// by commas, name control APIs of the same cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
     /// `None` if the user has omitted the scheme.
     is_https: Option<bool>,
-    /// Host, port and prefix.
-    rest: String,
+    /// Host, port and prefix of each control API. Never empty.
+    addresses: Vec<String>,
 }
 
 impl Server {
     /// The address that `nbdctl up` uses by default. Its control API has no TLS.
     pub fn default_address() -> Self {
-        Self { is_https: Some(false), rest: "127.0.0.1:8090".to_owned() }
+        Self { is_https: Some(false), addresses: vec!["127.0.0.1:8090".to_owned()] }
     }
 
     /// Supplies an omitted scheme. With a TLS directory, only an explicit `http://` is plain.
@@ -28,19 +32,21 @@ impl Server {
     pub fn is_https(&self) -> bool {
         self.is_https == Some(true)
     }
-}
 
-impl fmt::Display for Server {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.is_https() { "https" } else { "http" };
-        f.pad(&format!("{scheme}://{}", self.rest))
+    /// Whether each address of `other` is one of these, with the same scheme.
+    pub fn includes(&self, other: &Self) -> bool {
+        self.is_https == other.is_https
+            && other.addresses.iter().all(|it| self.addresses.contains(it))
     }
-}
 
-impl FromStr for Server {
-    type Err = String;
+    /// Each address alone.
+    pub(crate) fn each(&self) -> impl Iterator<Item = Self> {
+        self.addresses
+            .iter()
+            .map(|it| Self { is_https: self.is_https, addresses: vec![it.clone()] })
+    }
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn parse_one(text: &str) -> Result<Self, String> {
         let refuse =
             |reason: &str| Err(format!("{text:?} is not a valid server address: {reason}"));
         let (is_https, rest) = match text.split_once("://") {
@@ -69,13 +75,66 @@ impl FromStr for Server {
         if parsed.authority().is_none_or(|authority| !has_port(authority)) {
             return refuse("the port must be between 1 and 65535");
         }
-        Ok(Self { is_https, rest: rest.to_owned() })
+        Ok(Self { is_https, addresses: vec![rest.to_owned()] })
+    }
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.is_https() { "https" } else { "http" };
+        let urls = self.addresses.iter().map(|address| format!("{scheme}://{address}"));
+        f.pad(&Vec::from_iter(urls).join(","))
+    }
+}
+
+impl FromStr for Server {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.split(',').count() > ADDRESSES_MAX {
+            return Err(format!("a list has at most {ADDRESSES_MAX} server addresses"));
+        }
+        let mut all = Self { is_https: None, addresses: Vec::new() };
+        for part in text.trim_end_matches([',', ' ']).split(',').map(str::trim) {
+            // A path prefix may contain a comma. After a prefix, only a scheme begins an address.
+            let begun = all.addresses.pop_if(|last| last.contains('/') && !part.contains("://"));
+            let one = match begun {
+                Some(begun) => Self::parse_one(&format!("{begun},{part}"))?,
+                None => Self::parse_one(part)?,
+            };
+            // Whoever can block one address must not be able to turn TLS off.
+            if all.is_https.zip(one.is_https).is_some_and(|(before, next)| before != next) {
+                return Err(format!("{text:?} mixes http:// and https://; use one of them"));
+            }
+            all.is_https = all.is_https.or(one.is_https);
+            all.addresses.extend(one.addresses);
+        }
+        Ok(all)
     }
 }
 
 impl<'de> serde::Deserialize<'de> for Server {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+        AddressList::deserialize(deserializer)?.joined().parse().map_err(serde::de::Error::custom)
+    }
+}
+
+/// Addresses in a configuration file.
+#[derive(Debug, Clone, serde::Deserialize)]
+#[serde(untagged, expecting = "expected an address in quotes, or a list of them")]
+pub enum AddressList {
+    /// Separated by commas.
+    Text(String),
+    Array(Vec<String>),
+}
+
+impl AddressList {
+    /// The addresses as a flag takes them.
+    pub fn joined(self) -> String {
+        match self {
+            Self::Text(text) => text,
+            Self::Array(addresses) => addresses.join(","),
+        }
     }
 }
 
@@ -106,6 +165,9 @@ mod tests {
     fn invalid_addresses_are_rejected_with_a_reason() {
         for (text, reason) in [
             ("https://", "https://HOST:PORT"),
+            ("https://a,http://b", "mixes http:// and https://"),
+            ("a,,b", "http://HOST:PORT"),
+            (&"a,".repeat(100), "at most 64"),
             ("ftp://x", "http://HOST:PORT"),
             ("", "http://HOST:PORT"),
             ("http://", "http://HOST:PORT"),
@@ -117,6 +179,18 @@ mod tests {
         ] {
             let error = text.parse::<Server>().unwrap_err();
             assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn commas_separate_addresses_but_not_a_path() {
+        for (text, urls) in [
+            ("https://a:1/, b:2,", "https://a:1 https://b:2"),
+            ("[::1]:1,[::2]:1", "http://[::1]:1 http://[::2]:1"),
+            ("http://a/x,y,http://b/x", "http://a/x,y http://b/x"),
+        ] {
+            let server: Server = text.parse().unwrap();
+            assert_eq!(Vec::from_iter(server.each().map(|it| it.to_string())).join(" "), urls);
         }
     }
 }

@@ -1,5 +1,7 @@
 //! How the client reads the replies of a control API, of a proxy, and of a server that fails.
 
+use std::net::TcpListener;
+
 use nbd_testkit::{ScriptedReply as Reply, ScriptedServer, free_port};
 use serde_json::{Value, json};
 
@@ -107,4 +109,35 @@ fn an_incomplete_or_endless_list_is_an_error() {
     let incomplete = Reply::ok(&json!({"items": [2], "missing_shards": [7]}));
     assert!(matches!(list(incomplete), Err(Error::MissingShard(7))));
     assert!(matches!(list(page(&[1], Some("a"))), Err(Error::RepeatedPage)));
+}
+
+#[test]
+fn a_change_goes_only_to_the_first_server_that_is_ready() {
+    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
+    let stopping = ScriptedServer::start([Reply::new(503, "")]);
+    let ready = ScriptedServer::start(vec![Reply::new(200, ""); 2]);
+    let (down, silent) = (free_port(), frozen.local_addr().unwrap());
+    let list = format!("127.0.0.1:{down},{silent},{},{}", stopping.url, ready.url);
+    client(&list).delete(&volumes()).unwrap();
+    assert!(ready.requests()[1].starts_with("DELETE "));
+    assert!(stopping.requests().iter().all(|request| request.starts_with("GET /readyz ")));
+}
+
+#[test]
+fn only_a_harmless_request_is_repeated_after_a_lost_answer() {
+    let call = |send: fn(&Client) -> bool| {
+        let ok = || Reply::new(200, "");
+        let server = ScriptedServer::start([ok(), Reply::default(), ok(), ok()]);
+        send(&client(&format!("{},127.0.0.1:{}", server.url, free_port())))
+    };
+    assert!(call(|client| client.get(&volumes()).is_ok()));
+    assert!(call(|client| client.create(&volumes(), &1, Some("key")).is_ok()));
+    assert!(call(|client| client.post(&volumes(), &1).is_err()));
+}
+
+#[test]
+fn the_error_names_all_servers_if_none_answers() {
+    let list = format!("http://127.0.0.1:{},http://127.0.0.1:{}", free_port(), free_port());
+    let error = client(&list).delete(&volumes()).unwrap_err();
+    assert_eq!(error.to_string(), format!("no control API at {list}: connection refused"));
 }

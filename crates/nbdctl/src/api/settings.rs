@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
-use nbd_api_client::{SERVER_ENV, Server, TLS_ENV, TOKEN_ENV, Token, read_small_file};
+use nbd_api_client::{AddressList, SERVER_ENV, Server, TLS_ENV, TOKEN_ENV, Token, read_small_file};
 use serde::Deserialize;
 
 use crate::failure::Failure;
@@ -30,8 +30,9 @@ pub(crate) enum Format {
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Control API options")]
 pub(crate) struct ApiFlags {
-    /// The address of the control API, as http://HOST:PORT or https://HOST:PORT. Default:
-    /// NBDCTL_SERVER, else `server` of the configuration file, else http://127.0.0.1:8090.
+    /// The address of the control API, as http://HOST:PORT or https://HOST:PORT. Separate several
+    /// with commas. Default: NBDCTL_SERVER, else `server` of the configuration file, else
+    /// http://127.0.0.1:8090.
     #[arg(long, global = true, value_name = "URL")]
     server: Option<Server>,
 
@@ -116,7 +117,7 @@ impl ApiFlags {
 #[serde(deny_unknown_fields)]
 struct ConfigFile {
     server: Option<Server>,
-    nbd: Option<String>,
+    nbd: Option<AddressList>,
     token: Option<Secret>,
     token_file: Option<PathBuf>,
     tls: Option<PathBuf>,
@@ -194,7 +195,8 @@ impl Settings {
         let server = flags.server.clone().or(from_env).map(complete);
         let file_server = file.server.clone().map(complete);
         // If the file names a server, only that server gets the file's token.
-        let is_other_server = server.is_some() && file_server.is_some() && server != file_server;
+        let is_other_server =
+            matches!((&file_server, &server), (Some(own), Some(chosen)) if !own.includes(chosen));
         let mut token_withheld = false;
         let token = if let Some(path) = &flags.token_file {
             Some(Token::read(&expand_home(path, env))?)
@@ -216,7 +218,7 @@ impl Settings {
             server,
             is_explicit,
             is_other_server,
-            nbd: file.nbd,
+            nbd: file.nbd.map(AddressList::joined),
             token,
             tls,
             format,

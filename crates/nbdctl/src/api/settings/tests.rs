@@ -154,3 +154,16 @@ fn the_token_for_an_https_server_is_not_sent_over_http() {
         assert_eq!(world.settings().token.is_some(), has_token, "{server}");
     }
 }
+
+#[test]
+fn each_server_of_a_list_gets_the_token() {
+    let mut world = World::new("server = ['a:1', 'b:1']\nnbd = ['a', 'b']\ntoken = 'secret'\n");
+    assert_eq!(world.settings().server.to_string(), "http://a:1,http://b:1");
+    assert_eq!(world.settings().nbd.as_deref(), Some("a,b"));
+    for (server, has_token) in [("b:1", true), ("b:1,a:1", true), ("a:1,c:1", false)] {
+        world.flags.server = Some(server.parse().unwrap());
+        assert_eq!(world.settings().token.is_some(), has_token, "{server}");
+    }
+    World::new("server = []").is_refused(&["not a valid server"]);
+    World::new("nbd = 10809").is_refused(&["line 1", "an address in quotes"]);
+}
