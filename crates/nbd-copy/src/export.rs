@@ -78,7 +78,7 @@ impl Source {
                     return Err(failure);
                 }
             };
-            let origin = cluster.options.nbd.to_string();
+            let origin = cluster.options.nbd.first().to_string();
             // Another connection to a standby, or another run, could get a later round.
             if let Some(known) = &known
                 && let Some(round) = cluster.whole_content(known.name(), known.fill()).await?

@@ -165,7 +165,7 @@ pub(super) async fn write(
     let (volume, ManagedCluster { options: common, progress, .. }) = (&options.volume, cluster);
     let Source { endpoint: source, format, origin, title, file } = source;
     let identity = file.as_ref().map(|(_, identity)| identity);
-    let (server, name) = (common.nbd.to_string(), volume.as_str());
+    let (server, name) = (common.nbd.first().to_string(), volume.as_str());
     let journal =
         Journal::of_import(common.state_directory.clone(), &origin, &server, name, progress)?;
     let record = journal.load()?;

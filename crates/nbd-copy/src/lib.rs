@@ -14,7 +14,7 @@
 //! - [`repository`]: prunes and checks a repository.
 //!
 //! The cluster:
-//! - `managed`: its control API (`api`) and NBD server; `options`: what all copies share.
+//! - `managed`: its control API (`api`) and NBD `servers`; `options`: what all copies share.
 //! - `snapshots`: takes, attaches and deletes the snapshots that are copied.
 //! - [`volume_ref`]: checks that a volume exists and has not been replaced.
 //! - `writer`: holds a volume as its single writer; `fill`: keeps clients out until the copy ends.
@@ -73,6 +73,7 @@ mod remote;
 pub mod repository;
 pub mod restore;
 mod resume;
+mod servers;
 mod snapshots;
 pub mod standby;
 mod stream;
@@ -94,6 +95,7 @@ pub use self::outcome::{FailedVolumes, Outcome, check_complete};
 pub use self::progress::{Call, Progress, Reporter};
 pub use self::qemu::{Launcher, find_program};
 pub use self::rate::RateLimit;
+pub use self::servers::NbdServers;
 
 /// The only format that does not need qemu.
 pub const RAW: &str = "raw";

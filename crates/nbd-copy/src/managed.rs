@@ -143,7 +143,7 @@ impl ManagedCluster {
         }
         if failure.kind() == Unavailable
             && self.send(requests::cluster().once()).await.is_ok()
-            && volume_ref::require_server(&self.options.nbd, Duration::ZERO).await.is_ok()
+            && self.options.nbd.require(Duration::ZERO).await.is_ok()
         {
             if let Some(repository) = repository {
                 repository.volumes().await?;

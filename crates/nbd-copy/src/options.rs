@@ -3,20 +3,18 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use nbd_client::Address;
 use nbd_proto::ExportName;
-use nbd_service::HostPort;
 use nbd_tls::Tls;
 
 use super::rate::RateLimit;
-use super::remote::RemoteConfig;
+use super::remote::{Location, RemoteConfig};
+use super::servers::NbdServers;
 use crate::volume_ref::{self, VolumeRef};
 
 /// How to copy from and to one cluster.
 #[derive(Debug, Clone)]
 pub struct CopyOptions {
-    /// A load balancer or a replica.
-    pub nbd: HostPort,
+    pub nbd: NbdServers,
     /// If set, NBD connections use TLS.
     pub certificates: Option<Tls>,
     pub read_limit: Option<RateLimit>,
@@ -37,7 +35,7 @@ impl CopyOptions {
         known: Option<VolumeRef>,
     ) -> RemoteConfig {
         RemoteConfig {
-            address: Address::Tcp(self.nbd.to_string()),
+            address: Location::Cluster(self.nbd.clone()),
             tls: self.certificates.clone(),
             export: volume.clone(),
             name: volume_ref::volume_name(volume).to_owned(),

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use nbd_client::Address;
 use nbd_proto::ExportName;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncReadExt as _;
@@ -22,7 +21,7 @@ use super::endpoint::Endpoint;
 use super::failure::Failure;
 use super::image::Layer;
 use super::progress::Progress;
-use super::remote::{Remote, RemoteConfig};
+use super::remote::{Location, Remote, RemoteConfig};
 
 /// Makes the command that starts a program. The caller decides how that ends with its own process.
 pub type Launcher = fn(&Path) -> Result<Command, Failure>;
@@ -117,7 +116,7 @@ pub(super) async fn open(
 ) -> Result<(QemuNbd, Endpoint)> {
     let server = QemuNbd::start(chain, read_only, launcher).await?;
     let config = RemoteConfig {
-        address: Address::Unix(server.socket.clone()),
+        address: Location::Qemu(server.socket.clone()),
         tls: None,
         export: ExportName::default(),
         name: chain[0].path.display().to_string(),

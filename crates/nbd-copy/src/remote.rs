@@ -3,6 +3,8 @@
 //! Every request of a copy is safe to repeat. A repeated write stores the same bytes, and no other
 //! request of the copy writes to that range.
 
+use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -21,6 +23,7 @@ use super::failure::Failure;
 use super::failure::FailureKind::{self, Conflict, NotAllowed, NotFound, Other, Unavailable};
 use super::progress::Progress;
 use super::rate::RateLimit;
+use super::servers::NbdServers;
 use crate::human;
 use crate::volume_ref::{ConfirmError, NBD_HINT, TLS_HINT, VolumeRef};
 
@@ -34,16 +37,37 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::fro
 /// shorter.
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
+/// The same limit while another server could take over. It exceeds an election. Connections that
+/// begin in an outage get the longer limit, so that a slow cluster still makes progress.
+const STALL_TIMEOUT_WITH_SPARE: Duration = Duration::from_secs(5);
+
 /// In effect no timeout. If a private `qemu-nbd` exits, its socket closes.
 const QEMU_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Maximum length of a block status request: block-aligned and within 32 bits.
 const STATUS_BYTES_MAX: u64 = 1 << 31;
 
+/// Who serves an export.
+#[derive(Debug, Clone)]
+pub(super) enum Location {
+    Cluster(NbdServers),
+    /// The socket of a private `qemu-nbd`.
+    Qemu(PathBuf),
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cluster(servers) => servers.fmt(f),
+            Self::Qemu(socket) => socket.display().fmt(f),
+        }
+    }
+}
+
 /// How to reach an export.
 #[derive(Debug, Clone)]
 pub(super) struct RemoteConfig {
-    pub(super) address: Address,
+    pub(super) address: Location,
     pub(super) tls: Option<Tls>,
     pub(super) export: ExportName,
     /// The name of the export in messages.
@@ -60,7 +84,8 @@ impl RemoteConfig {
     /// it is refused beside a single writer, and keeps one out.
     pub(super) async fn prefer_read_only(mut self) -> Self {
         let read_only = format!("{}@ro", self.name).parse::<ExportName>();
-        if let (Address::Tcp(address), Ok(read_only)) = (&self.address, read_only) {
+        if let (Location::Cluster(servers), Ok(read_only)) = (&self.address, read_only) {
+            let address = &servers.pick().await.to_string();
             let timeout = options(&self).connect_timeout;
             let name = nbd_client::canonical_name(address, self.tls.as_ref(), &read_only, timeout);
             // An earlier release reports the whole name, and would create such a volume.
@@ -84,7 +109,8 @@ impl RemoteConfig {
     /// image.
     async fn is_unlisted(&self) -> Result<bool, ConnectError> {
         match (&self.address, ExportName::from_bytes(self.name.as_bytes())) {
-            (Address::Tcp(address), Ok(name)) => {
+            (Location::Cluster(servers), Ok(name)) => {
+                let address = &servers.pick().await.to_string();
                 let timeout = options(self).connect_timeout;
                 nbd_client::lacks_export(address, self.tls.as_ref(), &name, timeout).await
             }
@@ -108,10 +134,39 @@ impl RemoteConfig {
         Ok(())
     }
 
+    /// Ties a shared writer to one server. A server that was only frozen could otherwise deliver
+    /// an old write after the copy has ended. The shard rejects such writes of a single writer.
+    async fn tie_shared_writer(&mut self) {
+        let suffix = self.export.as_str().strip_prefix(&self.name).unwrap_or_default();
+        let is_snapshot = self.known.as_ref().is_some_and(VolumeRef::is_snapshot);
+        if let Location::Cluster(servers) = &mut self.address
+            && !(is_snapshot || suffix == "@ro" || suffix.starts_with("@single:"))
+        {
+            *servers = servers.pick().await.clone().into();
+        }
+    }
+
+    async fn connect(&self, in_outage: bool) -> Result<Connection, ConnectError> {
+        let mut options = options(self);
+        let servers = match &self.address {
+            Location::Cluster(servers) => servers,
+            Location::Qemu(socket) => {
+                let address = Address::Unix(socket.clone());
+                return Connection::open(&address, &self.export, &options).await;
+            }
+        };
+        if servers.has_several() && !in_outage {
+            options.stall_timeout = options.stall_timeout.min(STALL_TIMEOUT_WITH_SPARE);
+        }
+        let server = servers.pick().await.to_string();
+        let opened = Connection::open(&Address::Tcp(server.clone()), &self.export, &options).await;
+        opened.inspect_err(|_| servers.pass_over(&server))
+    }
+
     /// Attaches, and confirms the identity of the volume before and afterwards.
-    async fn attach(&self) -> Result<Connection, AttachFailure> {
+    async fn attach(&self, in_outage: bool) -> Result<Connection, AttachFailure> {
         self.confirm().await?;
-        let opened = Connection::open(&self.address, &self.export, &options(self)).await;
+        let opened = self.connect(in_outage).await;
         // Check even after a failure, because a deleted volume would explain the failure.
         self.confirm().await?;
         let connection = opened?;
@@ -133,8 +188,8 @@ impl RemoteConfig {
     /// loss is not reported as temporary.
     fn lost_kind(&self) -> FailureKind {
         match self.address {
-            Address::Unix(_) => Other,
-            Address::Tcp(_) => Unavailable,
+            Location::Qemu(_) => Other,
+            Location::Cluster(_) => Unavailable,
         }
     }
 }
@@ -188,12 +243,13 @@ pub(super) struct Remote {
 impl Remote {
     /// Attaches for the first time. I/O errors are not retried, because the server has never been
     /// reached.
-    pub(super) async fn open(config: RemoteConfig, progress: Arc<Progress>) -> Result<Self> {
+    pub(super) async fn open(mut config: RemoteConfig, progress: Arc<Progress>) -> Result<Self> {
         let started_at = Instant::now();
+        config.tie_shared_writer().await;
         config.check_cluster().await?;
         let mut wait = BACKOFF.0;
         let connection = loop {
-            match config.attach().await {
+            match config.attach(false).await {
                 Ok(connection) => break connection,
                 Err(AttachFailure::ConfirmError(ConfirmError::Gone(failure))) => {
                     return Err(failure.into());
@@ -214,7 +270,7 @@ impl Remote {
                     wait = (2 * wait).min(BACKOFF.1);
                 }
                 Err(AttachFailure::Refused(error)) => {
-                    let may_be_wrong_address = matches!(config.address, Address::Tcp(_))
+                    let may_be_wrong_address = matches!(config.address, Location::Cluster(_))
                         && !matches!(error, ConnectError::Refused { .. } | ConnectError::Tls(_));
                     let failure = Failure::from(attach_error(&config, error));
                     bail!(if may_be_wrong_address { failure.hint(NBD_HINT) } else { failure });
@@ -427,7 +483,8 @@ impl Remote {
                 Err(error) => return Err(error.into()),
             }
         }
-        let connection = self.config.attach().await?;
+        let in_outage = self.down_since().is_some();
+        let connection = self.config.attach(in_outage).await?;
         // The caller reports a changed size.
         let known_data = self.known_data().clone().filter(|_| connection.size() == self.size);
         let Some(KnownData { offset, data }) = known_data else { return Ok(connection) };
@@ -469,7 +526,7 @@ impl Remote {
     /// Records an outage that began `silence` ago. Fails once the outage has lasted for
     /// `retry_for`.
     fn record_outage(&self, silence: Duration, error: &dyn std::error::Error) -> Result<()> {
-        if matches!(self.config.address, Address::Unix(_)) {
+        if matches!(self.config.address, Location::Qemu(_)) {
             bail!("{}: qemu-nbd has ended the connection: {error}", self.subject());
         }
         let now = Instant::now();
@@ -502,7 +559,7 @@ impl Remote {
         let name = human::name(&self.config.name);
         match self.config.address {
             // `qemu-nbd` answers some read errors by closing the connection.
-            Address::Unix(_) if self.is_read_only() => format!(
+            Location::Qemu(_) if self.is_read_only() => format!(
                 "the image {name} is damaged or unreadable, so the volume holds only a part of it"
             ),
             _ => name,
@@ -511,7 +568,7 @@ impl Remote {
 }
 
 fn options(config: &RemoteConfig) -> Options {
-    if matches!(config.address, Address::Unix(_)) {
+    if matches!(config.address, Location::Qemu(_)) {
         let (stall_timeout, connect_timeout) = (QEMU_TIMEOUT, QEMU_TIMEOUT);
         return Options { stall_timeout, connect_timeout, ..Options::default() };
     }
@@ -567,7 +624,9 @@ mod tests {
     async fn attach(export: &str, read_only: bool) -> Result<Connection, AttachFailure> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let config = RemoteConfig {
-            address: Address::Tcp(listener.local_addr().unwrap().to_string()),
+            address: Location::Cluster(
+                NbdServers::new(listener.local_addr().unwrap().to_string().parse()).unwrap(),
+            ),
             tls: None,
             export: export.parse().unwrap(),
             name: "v".to_owned(),
@@ -594,7 +653,7 @@ mod tests {
             }
             stream
         };
-        tokio::join!(config.attach(), serve).0
+        tokio::join!(config.attach(false), serve).0
     }
 
     #[tokio::test]

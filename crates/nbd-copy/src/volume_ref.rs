@@ -6,24 +6,19 @@
 
 mod snapshot;
 
-use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::Context as _;
 use nbd_api::{CreateVolume, Fill, Volume};
 use nbd_api_client::{Error, RETRY_DELAY, requests, wait_out};
 use nbd_model::SnapshotName;
-use nbd_net::Connector;
 use nbd_proto::ExportName;
-use nbd_service::HostPort;
 use nbd_tls::Tls;
-use tokio::io::AsyncReadExt as _;
 
 pub(crate) use self::snapshot::SnapshotQuery;
-use crate::FailureKind::{Conflict, NotAllowed, NotFound, Unavailable};
-use crate::{ControlApi, Failure};
+use crate::FailureKind::{Conflict, NotAllowed, NotFound};
+use crate::{ControlApi, Failure, NbdServers};
 
 /// The hint for an NBD server that cannot be used.
 pub const NBD_HINT: &str = "set the NBD address of the cluster with --nbd or NBDCTL_NBD";
@@ -31,9 +26,6 @@ pub const NBD_HINT: &str = "set the NBD address of the cluster with --nbd or NBD
 /// The hint for a client without certificates.
 pub const TLS_HINT: &str =
     "get a TLS directory with `nbdctl ca issue client NAME`, and name it with --tls DIR";
-
-/// Timeout for connecting to an NBD server and receiving its first bytes.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for listing the exports of an NBD server.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,12 +86,12 @@ impl VolumeRef {
     /// A server is unreachable, or the control API refuses, for example because the name is in use.
     pub async fn create(
         api: Arc<dyn ControlApi>,
-        nbd: &HostPort,
+        nbd: &NbdServers,
         retry_for: Duration,
         volume: CreateVolume,
         key: Option<String>,
     ) -> Result<Self, Failure> {
-        require_server(nbd, retry_for).await?;
+        nbd.require(retry_for).await?;
         let (asked, request) = (Arc::clone(&api), requests::create_volume(&volume, key.as_deref()));
         let volume = wait_out(Duration::ZERO, move || asked.ask(&request), |_| false).await?;
         Ok(Self::new(api, volume))
@@ -161,7 +153,7 @@ impl VolumeRef {
 /// The shard stays without a leader.
 pub async fn find(
     api: &Arc<dyn ControlApi>,
-    nbd: &HostPort,
+    nbd: &NbdServers,
     tls: Option<&Tls>,
     export: &ExportName,
     leader_timeout: Duration,
@@ -186,14 +178,14 @@ pub async fn find(
 
 async fn find_volume(
     api: Arc<dyn ControlApi>,
-    nbd: &HostPort,
+    nbd: &NbdServers,
     tls: Option<&Tls>,
     export: &ExportName,
     leader_timeout: Duration,
 ) -> Result<Existence, Failure> {
     let name = volume_name(export);
     // The default control API is local, so it does not manage a remote cluster.
-    if api.is_default() && !is_local(nbd.host()) {
+    if api.is_default() && !is_local(nbd.first().host()) {
         let why = format!("no control API is configured for {nbd}; use --server");
         return Ok(check_export_list(nbd, tls, name, leader_timeout, why).await);
     }
@@ -226,7 +218,7 @@ async fn find_volume(
 /// Falls back to the NBD server's list of exports. `why` explains why the control API cannot be
 /// used.
 async fn check_export_list(
-    nbd: &HostPort,
+    nbd: &NbdServers,
     tls: Option<&Tls>,
     name: &str,
     leader_timeout: Duration,
@@ -236,48 +228,10 @@ async fn check_export_list(
         return Existence::Unknown(why);
     };
     let timeout = leader_timeout.min(LIST_TIMEOUT);
-    match nbd_client::lacks_export(&nbd.to_string(), tls, &export, timeout).await {
+    match nbd_client::lacks_export(&nbd.pick().await.to_string(), tls, &export, timeout).await {
         Ok(true) => Existence::Unlisted(why, missing(name)),
         _ => Existence::Unknown(why),
     }
-}
-
-/// Fails unless an NBD server answers at `nbd` within `retry_for`.
-pub async fn require_server(nbd: &HostPort, retry_for: Duration) -> Result<(), Failure> {
-    wait_for_greeting(nbd, retry_for).await.map_err(|error| {
-        Failure::new(Unavailable, format!("no NBD server at {nbd}: {error}")).hint(NBD_HINT)
-    })
-}
-
-/// Retries for `retry_for` while `nbd` accepts connections but sends no greeting, as a proxy does
-/// while its back end restarts. A refused connection fails at once.
-async fn wait_for_greeting(nbd: &HostPort, retry_for: Duration) -> anyhow::Result<()> {
-    let started_at = Instant::now();
-    while let Err(error) = receive_greeting(nbd).await {
-        let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
-        let is_closed =
-            matches!(kind, Some(io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset));
-        let is_transient = is_closed || error.is::<tokio::time::error::Elapsed>();
-        if !is_transient || started_at.elapsed() >= retry_for {
-            return Err(error);
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-    Ok(())
-}
-
-/// Fails unless an NBD server listens at `nbd`.
-async fn receive_greeting(nbd: &HostPort) -> anyhow::Result<()> {
-    let mut magic = [0; 8];
-    let receive = async {
-        let mut stream = Connector::fresh_only().connect(&nbd.to_string()).await?;
-        stream.read_exact(&mut magic).await.context("the server closed the connection")
-    };
-    tokio::time::timeout(GREETING_TIMEOUT, receive)
-        .await
-        .context("the server did not answer")??;
-    anyhow::ensure!(magic == *b"NBDMAGIC", "the server speaks another protocol");
-    Ok(())
 }
 
 /// Recommends `--create` for the missing `export`, unless the user may have meant a snapshot.
@@ -323,24 +277,7 @@ fn is_local(host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
-    use std::net::TcpListener;
-
     use super::*;
-
-    #[tokio::test]
-    async fn a_server_that_closes_connections_is_retried_until_the_limit() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let nbd: HostPort = listener.local_addr().unwrap().to_string().parse().unwrap();
-        let server = std::thread::spawn(move || {
-            for greeting in ["", "", "NBDMAGIC"] {
-                listener.accept().unwrap().0.write_all(greeting.as_bytes()).unwrap();
-            }
-        });
-        assert!(wait_for_greeting(&nbd, Duration::ZERO).await.is_err());
-        wait_for_greeting(&nbd, Duration::from_secs(60)).await.unwrap();
-        server.join().unwrap();
-    }
 
     #[test]
     fn local_addresses_are_detected() {

@@ -37,11 +37,11 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(25);
 /// Flags that all copies share.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CopyFlags {
-    /// The NBD address of the load balancer or of any replica. With nbds://HOST or --tls, the copy
-    /// uses TLS. Default: the first `nbd` of the configuration file, else 127.0.0.1:10809.
+    /// The NBD addresses of load balancers or replicas, separated by commas. With nbds://HOST or
+    /// --tls, the copy uses TLS. Default: `nbd` of the configuration file, else 127.0.0.1:10809.
     #[arg(long = "nbd", env = "NBDCTL_NBD", value_name = "ADDR")]
-    #[arg(value_parser = NbdServer::parse)]
-    pub(crate) chosen_nbd: Option<NbdServer>,
+    #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
+    pub(crate) chosen_nbd: Option<Vec<NbdServer>>,
 
     /// Read all data back after the copy, and compare it.
     #[arg(long)]
@@ -61,6 +61,11 @@ pub(crate) struct CopyFlags {
 }
 
 impl CopyFlags {
+    /// The list is never empty.
+    pub(crate) fn servers(&self, api_flags: &ApiFlags) -> Result<Vec<NbdServer>, Failure> {
+        self.chosen_nbd.clone().map_or_else(|| NbdServer::configured(api_flags), Ok)
+    }
+
     /// Finds the servers and their certificates.
     pub(crate) fn cluster(
         &self,
@@ -68,13 +73,10 @@ impl CopyFlags {
         read_limit: Option<RateLimit>,
         progress: &Arc<Progress>,
     ) -> Result<ManagedCluster, Failure> {
-        let nbd = match self.chosen_nbd.clone() {
-            Some(chosen) => chosen,
-            None => NbdServer::configured(api_flags)?.remove(0),
-        };
-        let settings = Settings::load(&nbd.complete(api_flags)?)?;
+        let nbd = self.servers(api_flags)?;
+        let settings = Settings::load(&NbdServer::complete(&nbd, api_flags)?)?;
         let options = CopyOptions {
-            nbd: (*nbd).clone(),
+            nbd: NbdServer::all(&nbd),
             certificates: nbd_address::certificates(&settings)?,
             read_limit,
             verify: self.verify,

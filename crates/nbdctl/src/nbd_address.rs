@@ -3,6 +3,8 @@
 use std::fmt;
 use std::ops::Deref;
 
+use anyhow::Context as _;
+use nbd_copy::NbdServers;
 use nbd_copy::volume_ref::TLS_HINT;
 use nbd_service::HostPort;
 use nbd_tls::Tls;
@@ -25,6 +27,7 @@ impl NbdServer {
     /// # Errors
     /// As [`parse`].
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let text = text.trim();
         let is_tls = |scheme: &str| ["nbds", "nbds+tcp"].contains(&&*scheme.to_ascii_lowercase());
         let Some((_, rest)) = text.split_once("://").filter(|(scheme, _)| is_tls(scheme)) else {
             return Ok(Self { address: parse(text)?, requires_tls: false });
@@ -48,20 +51,30 @@ impl NbdServer {
         if is_other_server {
             return Err(refuse(format!("the file names another server than {server}; set --nbd")));
         }
-        list.split(',').map(|text| Self::parse(text.trim()).map_err(refuse)).collect()
+        Self::parse_list(&list).map_err(refuse)
+    }
+
+    /// Parses addresses that commas separate.
+    pub(crate) fn parse_list(list: &str) -> Result<Vec<Self>, String> {
+        list.split(',').map(Self::parse).collect()
+    }
+
+    /// The servers of a list from `--nbd` or [`Self::configured`].
+    pub(crate) fn all(list: &[Self]) -> NbdServers {
+        NbdServers::new(list.iter().map(|it| it.address.clone())).expect("the list is never empty")
     }
 
     pub(crate) const fn requires_tls(&self) -> bool {
         self.requires_tls
     }
 
-    /// The flags for all connections of the command. For `nbds://`, the TLS directory defaults to
-    /// that of libnbd.
+    /// The flags for all connections of the command. One `nbds://` address makes all of them use
+    /// TLS, and the TLS directory then defaults to that of libnbd.
     ///
     /// # Errors
     /// The settings are invalid, or `nbds://` finds no certificates.
-    pub(crate) fn complete(&self, api_flags: &ApiFlags) -> Result<ApiFlags, Failure> {
-        if !self.requires_tls || Settings::load(api_flags)?.tls.is_some() {
+    pub(crate) fn complete(list: &[Self], api_flags: &ApiFlags) -> Result<ApiFlags, Failure> {
+        if !list.iter().any(Self::requires_tls) || Settings::load(api_flags)?.tls.is_some() {
             return Ok(api_flags.clone());
         }
         let dir = libnbd_directory();
@@ -92,6 +105,16 @@ impl fmt::Display for NbdServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.address.fmt(f)
     }
+}
+
+/// Runs a short exchange with NBD servers, for a command that has no runtime.
+pub(crate) fn block_on<T>(exchange: impl Future<Output = T>) -> Result<T, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.context("start the async runtime")?;
+    let done = runtime.block_on(exchange);
+    // The lookup of a server that lost the race may still hang.
+    runtime.shutdown_background();
+    Ok(done)
 }
 
 /// The certificates for NBD connections, if the settings name a TLS directory.

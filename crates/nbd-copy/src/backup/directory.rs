@@ -180,8 +180,11 @@ async fn write_image(
     // Resuming compares only samples, so it could miss writes since the interruption.
     let raw = export::Options::raw(export_name(name)?, path.clone());
     let options = export::Options { restart: true, verify: cluster.options.verify, ..raw };
-    let source =
-        Source { endpoint, id: Some(volume.id.clone()), origin: cluster.options.nbd.to_string() };
+    let source = Source {
+        endpoint,
+        id: Some(volume.id.clone()),
+        origin: cluster.options.nbd.first().to_string(),
+    };
     progress.next_copy();
     export::write_file(&options, source, progress).await?;
     let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));

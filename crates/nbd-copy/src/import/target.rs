@@ -246,7 +246,7 @@ async fn create(
         format!("nbdctl-import-{:032x}", xxh3_128(input.as_bytes()))
     });
     let CopyOptions { nbd, retry_for, .. } = &cluster.options;
-    volume_ref::require_server(nbd, *retry_for).await?;
+    nbd.require(*retry_for).await?;
     let (size, key) = (Some(size), key.as_deref());
     if !options.allow_clients {
         // A wrong address must fail at once, and not after the time for an outage.

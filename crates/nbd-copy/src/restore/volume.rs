@@ -25,7 +25,7 @@ use crate::fill::{self, Rival};
 use crate::managed::ManagedCluster;
 use crate::progress::Progress;
 use crate::snapshots::unique_name;
-use crate::{engine, human, standby, verify, volume_ref, writer};
+use crate::{engine, human, standby, verify, writer};
 
 const FENCE_HINT: &str =
     "`nbdctl volume fence` takes the volume from a device that has lost its connection";
@@ -220,7 +220,7 @@ impl Restore<'_> {
             }
         }
         let common = &self.cluster.options;
-        volume_ref::require_server(&common.nbd, common.retry_for).await?;
+        common.nbd.require(common.retry_for).await?;
         self.progress.next_copy();
         match step {
             Step::Continue(volume) | Step::Replace(volume) => {

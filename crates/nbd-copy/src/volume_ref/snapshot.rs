@@ -9,27 +9,25 @@ use nbd_client::ConnectError;
 use nbd_model::SnapshotName;
 use nbd_proto::ExportName;
 use nbd_proto::constants::{TransmissionFlags, option_reply};
-use nbd_service::HostPort;
 use nbd_tls::Tls;
 
 use super::{Authority, ConfirmError, LIST_TIMEOUT, NBD_HINT, RETRY_DELAY, TLS_HINT, VolumeRef};
-use crate::Failure;
 use crate::FailureKind::{Conflict, NotAllowed, NotFound, Other, Unavailable};
-use crate::human;
+use crate::{Failure, NbdServers, human};
 
-/// An export name that may belong to a snapshot, and the server to ask.
+/// An export name that may belong to a snapshot, and the servers to ask.
 #[derive(Debug, Clone)]
 pub(crate) struct SnapshotQuery {
-    address: String,
+    servers: NbdServers,
     tls: Option<Tls>,
     export: ExportName,
 }
 
 impl SnapshotQuery {
     /// Returns `None` if no snapshot can have the name `export`.
-    pub(crate) fn new(nbd: &HostPort, tls: Option<&Tls>, export: &ExportName) -> Option<Self> {
+    pub(crate) fn new(nbd: &NbdServers, tls: Option<&Tls>, export: &ExportName) -> Option<Self> {
         SnapshotName::parse(export.as_str())?;
-        Some(Self { address: nbd.to_string(), tls: tls.cloned(), export: export.clone() })
+        Some(Self { servers: nbd.clone(), tls: tls.cloned(), export: export.clone() })
     }
 
     /// The snapshot, if it exists. Waits up to `leader_timeout` for its shard to elect a leader.
@@ -70,10 +68,11 @@ impl SnapshotQuery {
     }
 
     async fn ask(&self) -> Result<Option<VolumeRef>, ConnectError> {
-        let Self { address, tls, export } = self;
+        let Self { servers, tls, export } = self;
+        let address = &servers.pick().await.to_string();
         let found = match nbd_client::describe(address, tls.as_ref(), export, LIST_TIMEOUT).await {
             Err(error) if error.is_unknown_export() => return Ok(None),
-            found => found?,
+            found => found.inspect_err(|_| servers.pass_over(address))?,
         };
         // A volume with the whole name is writable, as is one that the server offers to create.
         let is_snapshot = found.flags.contains(TransmissionFlags::READ_ONLY);
@@ -89,10 +88,10 @@ impl SnapshotQuery {
     }
 
     fn failure(&self, error: &ConnectError) -> Failure {
-        let Self { address, export, .. } = self;
+        let Self { servers, export, .. } = self;
         let export = human::name(export.as_str());
         let with_kind =
-            |kind| Failure::new(kind, format!("look up {export} at {address}: {error}"));
+            |kind| Failure::new(kind, format!("look up {export} at {servers}: {error}"));
         match error {
             _ if error.is_transient() => with_kind(Unavailable),
             ConnectError::Tls(_) => with_kind(NotAllowed),

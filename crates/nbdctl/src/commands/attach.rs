@@ -22,10 +22,10 @@ use nbd_attach::{
     AttachOptions, Device, DialError, Error, Growth, Machine, STATE_DIRECTORY, SYS_BLOCK, Target,
     WriterFile, WriterId, risks,
 };
-use nbd_copy::ControlApi;
 use nbd_copy::volume_ref::{self, Existence, NBD_HINT, VolumeRef};
+use nbd_copy::{ControlApi, NbdServers};
 use nbd_proto::ExportName;
-use nbd_service::{ByteSize, HostPort, HumanDuration};
+use nbd_service::{ByteSize, HumanDuration};
 
 use self::command::ClientCommand;
 pub(crate) use self::command::example_device;
@@ -34,7 +34,7 @@ pub(crate) use self::list::{ListArgs, list};
 use crate::api::{ApiFlags, Client, Settings};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::human;
-use crate::nbd_address::{self, NbdServer};
+use crate::nbd_address::{self, NbdServer, block_on};
 
 /// Block sizes that every kernel supports: powers of two up to the smallest page size.
 const BLOCK_SIZES: [u64; 4] = [512, 1024, 2048, 4096];
@@ -156,16 +156,11 @@ pub(crate) fn attach(mut args: AttachArgs, api_flags: &ApiFlags) -> Result<(), F
     if args.nbd.is_empty() && args.volume.is_some() {
         args.nbd = NbdServer::configured(api_flags)?;
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.context("start the async runtime")?;
-    let done = match (&args.volume, args.grow) {
-        (Some(volume), _) => runtime.block_on(attach_volume(&args, volume, api_flags)),
-        (None, Some(device)) => runtime.block_on(grow(&args.state.machine(), device)),
+    match (&args.volume, args.grow) {
+        (Some(volume), _) => block_on(attach_volume(&args, volume, api_flags))?,
+        (None, Some(device)) => block_on(grow(&args.state.machine(), device))?,
         (None, None) => unreachable!("clap requires one of them"),
-    };
-    // The lookup of a server that lost the race may still hang.
-    runtime.shutdown_background();
-    done
+    }
 }
 
 async fn attach_volume(
@@ -174,16 +169,15 @@ async fn attach_volume(
     api_flags: &ApiFlags,
 ) -> Result<(), Failure> {
     check_size(args, volume, args.size.map(ByteSize::bytes))?;
-    // One `nbds://` address makes all connections use TLS.
-    let api_flags =
-        args.nbd.iter().try_fold(api_flags.clone(), |flags, nbd| nbd.complete(&flags))?;
+    let api_flags = NbdServer::complete(&args.nbd, api_flags)?;
     let tls = Settings::load(&api_flags)?.tls.map(std::path::absolute).transpose();
     let tls = tls.context("find the TLS directory")?;
-    let nbd = first_server(args).await;
+    let servers = NbdServer::all(&args.nbd);
+    let nbd = if args.print { servers.first() } else { servers.pick().await };
     let command = |read_only| ClientCommand::attach(args, volume, read_only, nbd, tls.as_deref());
     let is_direct = !args.print && args.connections.unwrap_or(1) == 1 && kernel_blocker().is_none();
     let attaches = is_direct || (!args.print && command(args.read_only).can_run());
-    let known = find(args, volume, nbd, &api_flags, attaches).await?;
+    let known = find(args, volume, &servers, &api_flags, attaches).await?;
     check_size(args, volume, known.as_ref().map(VolumeRef::size))?;
     let snapshot = known.as_ref().filter(|known| known.is_snapshot());
     let read_only = args.read_only || snapshot.is_some();
@@ -209,18 +203,6 @@ async fn attach_volume(
     }
     println!("to detach it: umount /mnt && nbdctl detach {device}");
     Ok(())
-}
-
-/// The server for the steps that use only one: the first that answers, else the first of all.
-async fn first_server(args: &AttachArgs) -> &HostPort {
-    if args.nbd.len() > 1 && !args.print {
-        for nbd in &args.nbd {
-            if volume_ref::require_server(nbd, Duration::ZERO).await.is_ok() {
-                return nbd;
-            }
-        }
-    }
-    &args.nbd[0]
 }
 
 /// Makes a device that can be reconnected. Returns `None` if the cluster or the kernel is too old.
@@ -297,7 +279,7 @@ fn check_size(args: &AttachArgs, volume: &ExportName, size: Option<u64>) -> Resu
 async fn find(
     args: &AttachArgs,
     volume: &ExportName,
-    nbd: &HostPort,
+    nbd: &NbdServers,
     api_flags: &ApiFlags,
     attaches: bool,
 ) -> Result<Option<VolumeRef>, Failure> {

@@ -114,7 +114,7 @@ impl Args {
 }
 
 /// Runs a round with freshly read settings, because tokens and certificates change over time.
-/// `choices` selects one of the NBD addresses of each cluster. The inner error is a refusal.
+/// `choices` selects the first NBD address of each cluster. The inner error is a refusal.
 async fn next_round(
     args: &Args,
     api_flags: &ApiFlags,
@@ -123,10 +123,10 @@ async fn next_round(
     choices: [u8; 2],
 ) -> Result<Result<Report, Failure>, Failure> {
     let load = |mut flags: CopyFlags, api_flags: &ApiFlags, read_limit, choice: u8| {
-        if flags.chosen_nbd.is_none() {
-            flags.chosen_nbd =
-                NbdServer::configured(api_flags)?.into_iter().cycle().nth(choice.into());
-        }
+        let mut list = flags.servers(api_flags)?;
+        let first = usize::from(choice) % list.len();
+        list.rotate_left(first);
+        flags.chosen_nbd = Some(list);
         flags.cluster(api_flags, read_limit, progress)
     };
     let (to_api, Settings { config, .. }) = args.standby_settings()?;

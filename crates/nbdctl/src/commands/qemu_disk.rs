@@ -4,7 +4,6 @@
 //! has lost its volume cannot overwrite the data of the next writer.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use nbd_attach::{Target, WriterId};
@@ -14,7 +13,7 @@ use nbd_service::{HostPort, HumanDuration, stderr};
 
 use crate::api::{ApiFlags, Settings};
 use crate::failure::Failure;
-use crate::nbd_address::NbdServer;
+use crate::nbd_address::{NbdServer, block_on};
 use crate::output::CommandContext;
 use crate::shell;
 
@@ -36,8 +35,8 @@ pub(crate) struct Args {
     #[arg(long)]
     libvirt: bool,
 
-    /// The NBD address of a load balancer. qemu uses only the first of a list. Default: `nbd` of
-    /// the configuration file, else 127.0.0.1:10809.
+    /// The NBD address of a load balancer. Of a list, qemu gets the first that answers. Default:
+    /// `nbd` of the configuration file, else 127.0.0.1:10809.
     #[arg(long, env = "NBDCTL_NBD", value_name = "ADDR")]
     #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
     nbd: Vec<NbdServer>,
@@ -70,8 +69,10 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         return Err(failure.hint("for a snapshot, make a clone with `nbdctl volume clone`"));
     }
     let servers = if args.nbd.is_empty() { NbdServer::configured(api_flags)? } else { args.nbd };
-    let server = &servers[0];
-    let tls = Settings::load(&server.complete(api_flags)?)?.tls.map(std::path::absolute);
+    let all = NbdServer::all(&servers);
+    let server = block_on(all.pick())?;
+    let tls =
+        Settings::load(&NbdServer::complete(&servers, api_flags)?)?.tls.map(std::path::absolute);
     let mut out = CommandContext::new(api_flags)?.out;
     let target = Target {
         volume: volume_ref::volume_name(&args.volume).to_owned(),
@@ -90,7 +91,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     };
     // An error in the text must come first, because the new writer ID ends the old one.
     let text = if args.libvirt { disk.xml()? } else { disk.options()? };
-    register(&target, args.retry_for.get())?;
+    block_on(target.register_writer(args.retry_for.get()))??;
     if servers.len() > 1 {
         stderr::print_line(&format!("warning: qemu takes one address, so it uses only {server}"));
     }
@@ -99,15 +100,6 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         stderr::print_line(&format!("set nbd_tls_x509_cert_dir in libvirt's qemu.conf to {tls}"));
     }
     out.print(&text)
-}
-
-fn register(target: &Target, retry_for: Duration) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.context("start the async runtime")?;
-    let done = runtime.block_on(target.register_writer(retry_for));
-    // The lookup of a host name may still hang.
-    runtime.shutdown_background();
-    Ok(done?)
 }
 
 impl Disk<'_> {

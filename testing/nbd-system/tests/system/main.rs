@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
+mod addresses;
 mod balancer;
 mod command_line;
 mod control;

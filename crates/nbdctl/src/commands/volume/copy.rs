@@ -9,8 +9,8 @@ use crate::copying::{self, CopyFlags, ProgressDisplay, RESUME_MESSAGE};
 use crate::failure::Failure;
 use crate::nbd_address::NbdServer;
 
-/// `--copy` and its options. An ordinary clone must not depend on `NBDCTL_NBD`, which can hold a
-/// list for `nbdctl attach`. So only the copy reads that variable.
+/// `--copy` and its options. An ordinary clone must not depend on `NBDCTL_NBD`, so only the copy
+/// reads that variable.
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("chosen_nbd", |arg| arg.env(None).requires("copy")))]
 #[command(mut_arg("verify", |arg| arg.requires("copy")))]
@@ -39,7 +39,7 @@ pub(super) fn clone(
     }
     if let (None, Ok(text)) = (&common.chosen_nbd, std::env::var("NBDCTL_NBD")) {
         let invalid = |why| Failure::usage(format!("invalid NBDCTL_NBD: {why}"));
-        common.chosen_nbd = Some(NbdServer::parse(&text).map_err(invalid)?);
+        common.chosen_nbd = Some(NbdServer::parse_list(&text).map_err(invalid)?);
     }
     let progress = &ProgressDisplay::new(common.quiet);
     let cluster = &common.cluster(api_flags, None, progress)?;

@@ -59,7 +59,7 @@ impl Site {
     fn managed(&self, progress: Arc<Progress>) -> ManagedCluster {
         let (host, port) = self.cluster.node().nbd_address();
         let options = CopyOptions {
-            nbd: format!("{host}:{port}").parse().unwrap(),
+            nbd: nbd_copy::NbdServers::new(format!("{host}:{port}").parse()).unwrap(),
             certificates: None,
             read_limit: None,
             verify: false,

@@ -1,0 +1,122 @@
+//! `nbdctl` with the addresses of several machines, of which some fail.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::process::{Command, Stdio};
+
+use nbd_testkit::{Cluster, ServerProcess, nbdctl, wait_until};
+
+use crate::up::support::exits;
+
+/// Much more than a pipe and the buffers of a copy hold.
+const IMAGE_BYTES: usize = 48 << 20;
+
+/// A cluster with three load balancers and control APIs, which a configuration file lists.
+struct Site {
+    balancers: [ServerProcess; 3],
+    controls: [ServerProcess; 3],
+    cluster: Cluster,
+}
+
+impl Site {
+    fn start() -> Self {
+        let cluster = Cluster::start();
+        let balancers = [(); 3].map(|()| cluster.balancer());
+        let controls = [(); 3].map(|()| cluster.control());
+        let nbd = balancers.each_ref().map(|it| format!("127.0.0.1:{}", it.nbd_address().1));
+        let server = controls.each_ref().map(|it| format!("127.0.0.1:{}", it.http_address().1));
+        let config = format!("server = {server:?}\nnbd = {nbd:?}\n");
+        fs::write(cluster.directory().join("nbdctl.toml"), config).unwrap();
+        wait_until("the latest format level", || {
+            let upgrade = controls[0].get("/api/v1/cluster/upgrade").json();
+            upgrade["level"].is_number() && upgrade["level"] == upgrade["target_level"]
+        });
+        Self { balancers, controls, cluster }
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let (mut command, directory) = (nbdctl(), self.cluster.directory());
+        command.current_dir(directory).env("XDG_STATE_HOME", directory);
+        command.arg("--config=nbdctl.toml").args(line.split(' '));
+        command
+    }
+
+    fn run(&self, line: &str) -> Vec<u8> {
+        exits(&mut self.command(line), 0).0
+    }
+
+    fn kill(&mut self, machine: usize) {
+        self.balancers[machine].kill_9();
+        self.controls[machine].kill_9();
+    }
+
+    /// Like a machine without power, it refuses no connection and sends nothing.
+    fn freeze(&mut self, machine: usize) {
+        self.balancers[machine].pause();
+        self.controls[machine].pause();
+    }
+}
+
+fn image(bytes: usize) -> Vec<u8> {
+    let mut image = Vec::from_iter(1..=251).repeat(bytes.div_ceil(251));
+    image.truncate(bytes);
+    image
+}
+
+#[test]
+fn commands_pass_over_a_dead_and_a_frozen_machine() {
+    let (mut site, image) = (Site::start(), image(1 << 20));
+    fs::write(site.cluster.directory().join("disk.img"), &image).unwrap();
+    site.kill(0);
+    site.freeze(1);
+    for line in [
+        "import disk.img db --create",
+        "snapshot create db@monday",
+        "volume clone db@monday copy --copy",
+        "repo init repo --key-file=key",
+        "backup repo copy --key-file=key",
+        "restore repo copy --as=restored --key-file=key",
+    ] {
+        site.run(line);
+    }
+    assert!(site.run("export restored -") == image);
+    let disk = String::from_utf8(site.run("qemu-disk db")).unwrap();
+    assert!(disk.contains(&format!("port={},", site.balancers[2].nbd_address().1)), "{disk}");
+    site.kill(1);
+    site.kill(2);
+    exits(&mut site.command("volume list"), 4);
+    exits(&mut site.command("export db -"), 4);
+}
+
+#[test]
+fn running_copies_move_to_the_next_machine() {
+    let (mut site, image) = (Site::start(), image(IMAGE_BYTES));
+    site.run(&format!("volume create db --size={IMAGE_BYTES}"));
+    let mut import = site.command("import - db").stdin(Stdio::piped()).spawn().unwrap();
+    let (start, rest) = image.split_at(IMAGE_BYTES / 2);
+    import.stdin.as_mut().unwrap().write_all(start).unwrap();
+    site.freeze(0);
+    import.stdin.take().unwrap().write_all(rest).unwrap();
+    let imported = import.wait_with_output().unwrap();
+    assert!(imported.status.success(), "{imported:?}");
+
+    // The frozen load balancer still has writes of the import, which must not arrive now.
+    let newer = vec![7; 1 << 20];
+    let mut client = site.balancers[2].connect("db").unwrap();
+    client.write(start.len() as u64, &newer).unwrap();
+    site.balancers[0].resume();
+    wait_until("the end of its clients", || {
+        site.balancers[0].metric("nbd_connections") == Some(0.0)
+    });
+
+    let mut export = site.command("export db -").spawn().unwrap();
+    let mut first = [0; 512];
+    export.stdout.as_mut().unwrap().read_exact(&mut first).unwrap();
+    site.kill(0);
+    site.kill(1);
+    let exported = export.wait_with_output().unwrap();
+    assert!(exported.status.success(), "{}", String::from_utf8_lossy(&exported.stderr));
+    assert!(
+        [&first[..], &exported.stdout].concat() == [start, &newer, &rest[newer.len()..]].concat()
+    );
+}
