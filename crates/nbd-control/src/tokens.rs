@@ -215,6 +215,13 @@ mod tests {
     }
 
     #[test]
+    fn a_carriage_return_ends_a_line() {
+        let (_directory, path) = file(&FILE.replace('\n', "\r"));
+        let tokens = Tokens::load(&path).unwrap();
+        assert!(tokens.find("abc").is_some() && tokens.find("s3:cret").is_some());
+    }
+
+    #[test]
     fn bad_lines_are_named_without_their_token() {
         for (text, line, problem) in [
             ("root:a:hidden", 1, "no role"),

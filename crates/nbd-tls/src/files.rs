@@ -10,7 +10,8 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
+use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
+use x509_parser::public_key::PublicKey;
 
 use crate::identity::{CertificateId, serial_text};
 use crate::limits::FILE_BYTES_MAX;
@@ -212,7 +213,54 @@ fn read_text(path: &Path) -> io::Result<String> {
     if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
     }
-    String::from_utf8(bytes).map_err(|_| io::Error::other("the file is not UTF-8 text"))
+    String::from_utf8(bytes).map_err(|error| io::Error::other(explain_binary(error.as_bytes())))
+}
+
+/// Names the form of a file, and its conversion. qemu and libnbd share these files, and need PEM.
+fn explain_binary(bytes: &[u8]) -> String {
+    let (form, command) = match bytes {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => ("UTF-16 text", "iconv -f UTF-16 -t UTF-8 FILE"),
+        // A sequence that begins with the version 3.
+        [0x30, 0x82, _, _, 2, 1, 3, ..] | [0x30, 0x80, 2, 1, 3, ..] => {
+            ("a PKCS #12 archive", "openssl pkcs12 -nodes -in FILE")
+        }
+        _ if Certificate::from_der(bytes).is_some() => {
+            ("a certificate in DER form", "openssl x509 -inform DER -in FILE")
+        }
+        _ if CertificateRevocationList::from_der(bytes).is_ok() => {
+            ("a revocation list in DER form", "openssl crl -inform DER -in FILE")
+        }
+        _ if PrivateKeyDer::try_from(bytes).is_ok() => {
+            ("a key in DER form", "openssl pkey -inform DER -in FILE")
+        }
+        _ => return "the file is not UTF-8 text".to_owned(),
+    };
+    format!("the file is {form}; replace it with the output of `{command}`")
+}
+
+/// Explains a key that does not load. Its certificate tells whether the kind of key is the cause.
+fn explain_key(certificate: &[u8]) -> String {
+    let unsupported = X509Certificate::from_der(certificate).ok().and_then(|(_, parsed)| {
+        let key = parsed.public_key();
+        if let Ok(PublicKey::RSA(rsa)) = key.parsed() {
+            let bits = rsa.key_size();
+            return (!(2048..=4096).contains(&bits)).then(|| format!("RSA with {bits} bits"));
+        }
+        let curve = key.algorithm.parameters.as_ref().and_then(|it| it.as_oid().ok());
+        match curve.as_ref().unwrap_or(&key.algorithm.algorithm).to_id_string().as_str() {
+            // P-256, P-384 and Ed25519.
+            "1.2.840.10045.3.1.7" | "1.3.132.0.34" | "1.3.101.112" => None,
+            "1.3.132.0.35" => Some("the curve P-521".to_owned()),
+            other => Some(format!("the curve or algorithm {other}")),
+        }
+    });
+    match unsupported {
+        Some(kind) => format!(
+            "the key uses {kind}, which is not supported; get a certificate for a new key from \
+             `openssl ecparam -genkey -name prime256v1`"
+        ),
+        None => "the key is damaged, or is not an ECDSA, Ed25519 or RSA key".to_owned(),
+    }
 }
 
 fn credentials(cert: &Content, key: &Content) -> Result<Credentials, LoadError> {
@@ -224,7 +272,7 @@ fn credentials(cert: &Content, key: &Content) -> Result<Credentials, LoadError> 
     if keys.is_err() && pem::has_passphrase(key.text()?) {
         return Err(key.error("the key has a passphrase; remove it with `openssl pkey`"));
     }
-    let mut error = key.error("the key is damaged, or is not an ECDSA, Ed25519 or RSA key");
+    let mut error = key.error(explain_key(&chain[0]));
     for der in keys? {
         let Ok(signer) = provider().key_provider.load_private_key(der) else { continue };
         let from = |first: usize| CertifiedKey::new(chain[first..].to_vec(), Arc::clone(&signer));

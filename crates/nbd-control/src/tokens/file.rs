@@ -115,6 +115,8 @@ fn read_text(file: &File) -> io::Result<String> {
 
 /// Skips byte order marks, blank lines and `#` comments.
 fn parse(path: &Path, text: &str) -> Content {
+    // With CR alone as the line end, a comment would hide all later lines.
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let lines = (1..).zip(text.lines().map(|line| line.trim_start_matches('\u{feff}').trim()));
     let (mut entries, mut error) = (Vec::<Entry>::new(), None);
     for (line, text) in lines.filter(|(_, text)| !text.is_empty() && !text.starts_with('#')) {

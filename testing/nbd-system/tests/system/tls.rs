@@ -3,6 +3,7 @@
 mod balancer;
 mod ca;
 mod company_ca;
+mod foreign_files;
 pub(crate) mod https;
 pub(crate) mod interop;
 mod mutual;
