@@ -225,8 +225,8 @@ impl Connection {
     fn new(attached: Attached) -> Self {
         let Attached { stream, input, negotiated, client, meter, front } = attached;
         let budget = front.shards.budget(client.shard().id());
-        // The keys of a TLS connection cannot leave this process.
-        let hand_off = if stream.is_tls() { HandOff::never(&front) } else { HandOff::new(&front) };
+        let hand_off =
+            if stream.is_tls() { HandOff::encrypted(&front) } else { HandOff::new(&front) };
         loopback::disable_pacing(stream.tcp());
         Self {
             peer_watch: PeerWatch::new(stream.tcp()),

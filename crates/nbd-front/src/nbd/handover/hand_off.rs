@@ -37,6 +37,10 @@ enum State {
     Idle {
         wakeup: CancellationToken,
     },
+    /// Like `Idle`, for a connection with TLS. Its keys cannot leave this process.
+    Encrypted {
+        wakeup: CancellationToken,
+    },
     Queued(PermitFuture),
     /// The connection reads no more requests until it is offered or `until` has passed.
     Due {
@@ -65,16 +69,17 @@ impl HandOff {
         Self { handover, state }
     }
 
-    /// For a connection that must stay in this process.
-    pub(in super::super) fn never(front: &Front) -> Self {
-        Self { handover: front.handover.clone(), state: State::Cancelled }
+    /// For a connection with TLS, which only logs that a takeover leaves it behind.
+    pub(in super::super) fn encrypted(front: &Front) -> Self {
+        let state = State::Encrypted { wakeup: front.handover.wakeup() };
+        Self { handover: front.handover.clone(), state }
     }
 
     /// Whether [`advance`](Self::advance) also returns on shutdown. If so, the caller need not poll
     /// the shutdown token as well. Most connections are never handed off, so they poll only one
     /// token.
     pub(in super::super) const fn watches_shutdown(&self) -> bool {
-        matches!(self.state, State::Idle { .. })
+        matches!(self.state, State::Idle { .. } | State::Encrypted { .. })
     }
 
     /// Whether the connection should quiesce so that it can be offered.
@@ -88,6 +93,13 @@ impl HandOff {
             State::Idle { wakeup } => {
                 wakeup.cancelled().await;
                 self.queue();
+            }
+            State::Encrypted { wakeup } => {
+                wakeup.cancelled().await;
+                if self.handover.offers().is_some() {
+                    warn!("cannot hand off a client with TLS: it must reconnect after the drain");
+                }
+                self.cancel();
             }
             State::Queued(permit) => {
                 let permit = permit.await;

@@ -209,6 +209,7 @@ fn a_takeover_moves_plain_clients_and_drains_tls_clients() {
     let flags = [&flag(&fixture.ca), "--drain-deadline=1s"];
     let mut second = fixture.endpoint.spawn(&fixture.cluster, &flags);
     fixture.wait_line(&["handed over to another process"]);
+    fixture.wait_line(&["cannot hand off a client with TLS", "alice"]);
     assert_served(&mut plain);
     assert_served(&mut secured);
     assert_eq!(fixture.balancer.ended(), None);
