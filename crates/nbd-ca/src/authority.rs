@@ -100,7 +100,11 @@ impl Authority {
             cas: vec![signer.ca.clone()],
             holders: Vec::new(),
         };
-        let shared = [(Role::Balancer, BALANCER, &[][..]), (Role::Control, CONTROL, &[][..])];
+        // Load balancers and control APIs usually run on the machines of the nodes.
+        let machines = Vec::from_iter(setup.nodes.iter().flat_map(|node| node.hosts.clone()));
+        let mut control = machines.clone();
+        control.extend(setup.policy.renewal_host().map(str::to_owned));
+        let shared = [(Role::Balancer, BALANCER, &*machines), (Role::Control, CONTROL, &*control)];
         let nodes = setup.nodes.iter().map(|node| (Role::Node, &*node.name, &*node.hosts));
         let mut pairs = Vec::new();
         for (role, name, hosts) in shared.into_iter().chain(nodes) {
@@ -199,6 +203,30 @@ impl Authority {
         Ok(self.describe_newest(&record.holders[index]))
     }
 
+    /// Adds the hosts of a new machine to the certificates [`BALANCER`] and [`CONTROL`]. Returns
+    /// those that have changed. A directory that the operator has moved away stays as it is.
+    ///
+    /// # Errors
+    /// A host is invalid, or the CA's files fail.
+    pub fn add_machine(&self, hosts: &[String]) -> Result<Vec<Certificate>, Error> {
+        let (_lock, mut record) = self.lock()?;
+        let (signer, mut pairs) = (self.signer(&record)?, Vec::new());
+        for name in [BALANCER, CONTROL] {
+            let index = record.find(name)?;
+            let holder = &mut record.holders[index];
+            if holder.is_revoked() || !self.directory(name).exists() {
+                continue;
+            }
+            let known = holder.hosts.len();
+            holder.add_hosts(hosts)?;
+            if holder.hosts.len() > known {
+                let validity = Validity::starting(now(), holder.lifetime());
+                pairs.push(new_pair(&signer, &mut record, index, validity)?);
+            }
+        }
+        self.deliver(&record, &pairs)
+    }
+
     /// Gives new keys and certificates to `names`, or to all names that are not revoked if `names`
     /// is empty. Processes get `more_hosts` in addition. Without `validity`, each name keeps its
     /// lifetime. The earlier certificates stay valid.
@@ -233,8 +261,13 @@ impl Authority {
             let validity = validity.unwrap_or_else(|| Validity::starting(now(), holder.lifetime()));
             pairs.push(new_pair(&signer, &mut record, index, validity)?);
         }
+        self.deliver(&record, &pairs)
+    }
+
+    /// Records new certificates, and then writes them to their directories.
+    fn deliver(&self, record: &Record, pairs: &[Pair]) -> Result<Vec<Certificate>, Error> {
         record.save(&self.ca_dir())?;
-        self.write_directories(&record, &pairs, &self.current_policy())?;
+        self.write_directories(record, pairs, &self.current_policy())?;
         Ok(pairs.iter().map(|pair| self.describe_newest(&record.holders[pair.holder])).collect())
     }
 

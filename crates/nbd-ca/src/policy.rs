@@ -20,6 +20,13 @@ impl Policy {
     pub const fn all(mode: Mode) -> Self {
         Self { clients: mode, nodes: mode, http: mode, renew: None }
     }
+
+    /// The name that a renewal expects in the certificate of the control API.
+    pub(crate) fn renewal_host(&self) -> Option<&str> {
+        let address = self.renew.as_ref()?.strip_prefix("https://")?.split('/').next()?;
+        let with_port = address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+        Some(with_port.map_or(address, |(host, _)| host))
+    }
 }
 
 impl Default for Policy {

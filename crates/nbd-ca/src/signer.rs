@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use nbd_tls::{any_node_dns_name, node_dns_name};
+use nbd_tls::{any_node_dns_name, node_dns_name, service_dns_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -74,6 +74,8 @@ impl Signer {
         let mut hosts = holder.hosts.clone();
         if holder.role == Role::Node {
             hosts.extend([node_dns_name(&holder.name, cluster), any_node_dns_name(cluster)]);
+        } else if holder.role.is_process() {
+            hosts.push(service_dns_name(cluster));
         }
         let mut params = CertificateParams::new(hosts).map_err(Error::signing)?;
         let organization = match &holder.project {

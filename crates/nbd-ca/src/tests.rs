@@ -80,7 +80,8 @@ fn certificates_state_role_name_and_hosts() {
     assert_eq!((&*subject, serves), ("O=cinderblock:node, CN=n1", true));
     let internal = ["n1.node.demo.cinderblock.internal", "node.demo.cinderblock.internal"];
     assert_eq!(names, [["lb.example", "n1.example"], internal].concat());
-    assert_eq!(identity(&text(&ca, BALANCER, "server-cert.pem")).1, ["lb.example"]);
+    let shared = ["lb.example", "n1.example", "service.demo.cinderblock.internal"];
+    assert_eq!(identity(&text(&ca, BALANCER, "server-cert.pem")).1, shared);
 
     let alice = client(&ca, "alice").unwrap();
     let certificate = text(&ca, "alice", "client-cert.pem");

@@ -34,8 +34,8 @@ pub struct JoinFlags {
     #[arg(long, env = "NBD_JOIN", value_name = "ADDR[,ADDR]")]
     pub join: Option<String>,
 
-    /// With --join: the name that the cluster must have. With --tls, a load balancer or control API
-    /// needs it, unless the name is `cinderblock`.
+    /// With --join: the name that the cluster must have. With --tls, a process needs it if its
+    /// certificate does not name the cluster.
     #[arg(long, env = "NBD_CLUSTER", value_name = "NAME")]
     pub cluster_name: Option<String>,
 

@@ -1,6 +1,7 @@
 //! Who owns a certificate, and what the owner may do.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use nbd_access::{Principal, Project};
@@ -10,6 +11,9 @@ use x509_parser::prelude::{
 };
 
 use crate::limits::NAME_BYTES_MAX;
+
+/// Ends the names that tie a certificate to its cluster. No name server knows them.
+pub(crate) const INTERNAL_DOMAIN: &str = ".cinderblock.internal";
 
 /// The rights of a certificate, from the organization (O) in its subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -127,15 +131,32 @@ impl Certificate {
         })
     }
 
-    /// The cluster in the certificate of a node, in lower case.
+    /// The cluster in the certificate of a process, in lower case. Earlier releases name it only in
+    /// those of nodes.
     #[must_use]
     pub fn cluster(&self) -> Option<String> {
-        let (_, parsed) = X509Certificate::from_der(&self.der).ok()?;
-        let prefix = format!("{}.node.", self.identity.name.to_ascii_lowercase());
-        parsed.subject_alternative_name().ok()??.value.general_names.iter().find_map(|name| {
-            let GeneralName::DNSName(name) = name else { return None };
-            Some(name.strip_prefix(&prefix)?.strip_suffix(".cinderblock.internal")?.to_owned())
+        let prefix = match self.identity.role {
+            Role::Node => format!("{}.node.", self.identity.name.to_ascii_lowercase()),
+            _ => "service.".to_owned(),
+        };
+        self.names().iter().find_map(|name| {
+            Some(name.strip_prefix(&prefix)?.strip_suffix(INTERNAL_DOMAIN)?.to_owned())
         })
+    }
+
+    fn names(&self) -> Vec<String> {
+        let Ok((_, parsed)) = X509Certificate::from_der(&self.der) else { return Vec::new() };
+        let Ok(Some(names)) = parsed.subject_alternative_name() else { return Vec::new() };
+        let text = |name: &GeneralName<'_>| match *name {
+            GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+                Some(address.ok()?.to_string())
+            }
+            _ => None,
+        };
+        names.value.general_names.iter().filter_map(text).collect()
     }
 
     /// Names the issuer for an error. Nobody may have verified the name.
@@ -170,7 +191,13 @@ pub fn node_dns_name(node: &str, cluster: &str) -> String {
 /// The name in the certificates of all nodes, for a caller that does not know which one answers.
 #[must_use]
 pub fn any_node_dns_name(cluster: &str) -> String {
-    format!("node.{}.cinderblock.internal", cluster.to_ascii_lowercase())
+    format!("node.{}{INTERNAL_DOMAIN}", cluster.to_ascii_lowercase())
+}
+
+/// The name from which a load balancer or control API learns its cluster. Nobody verifies it.
+#[must_use]
+pub fn service_dns_name(cluster: &str) -> String {
+    format!("service.{}{INTERNAL_DOMAIN}", cluster.to_ascii_lowercase())
 }
 
 /// Drops the zero byte that DER puts before a number whose highest bit is set.

@@ -45,7 +45,9 @@ pub use directory::{Changes, Tls};
 pub use expiry::{Expiry, warning_time};
 pub use files::LoadError;
 pub use handshake::{FIRST_BYTE, Port, Protocol};
-pub use identity::{Certificate, Identity, Role, any_node_dns_name, node_dns_name};
+pub use identity::{
+    Certificate, Identity, Role, any_node_dns_name, node_dns_name, service_dns_name,
+};
 pub use policy::{Mode, Policy};
 pub use refusal::{Reason, Refusal};
 pub use stream::Stream;

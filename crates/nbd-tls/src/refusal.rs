@@ -5,6 +5,7 @@ use std::{fmt, io};
 use rustls::{AlertDescription, CertificateError, Error};
 
 use crate::Identity;
+use crate::identity::INTERNAL_DOMAIN;
 
 /// A handshake failed, or a connection ended because of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +131,12 @@ impl Refusal {
 
     pub(crate) fn from_rustls(error: &Error) -> Self {
         match error {
+            Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+                expected,
+                presented,
+            }) => {
+                Self::with_detail(Reason::WrongName, &missing_name(&expected.to_str(), presented))
+            }
             Error::InvalidCertificate(defect) => match Reason::of_certificate(defect) {
                 reason @ (Reason::WrongName | Reason::BadCertificate) => {
                     Self::with_detail(reason, defect)
@@ -147,6 +154,19 @@ impl Refusal {
             ) => Reason::NotTls.into(),
             _ => Self::with_detail(Reason::Protocol, error),
         }
+    }
+}
+
+/// Lists only names of the expected kind, because logs and replies shorten a long message.
+fn missing_name(expected: &str, presented: &[String]) -> String {
+    // rustls formats each name as `DnsName("a")` or `IpAddress(::1)`.
+    let names =
+        presented.iter().filter_map(|it| Some(it.split_once('(')?.1.trim_matches(['"', ')'])));
+    let is_internal = expected.ends_with(INTERNAL_DOMAIN);
+    let alike = Vec::from_iter(names.filter(|it| it.ends_with(INTERNAL_DOMAIN) == is_internal));
+    match alike.as_slice() {
+        [] => format!("it lacks {expected}"),
+        _ => format!("it lacks {expected}, and has {}", alike.join(", ")),
     }
 }
 

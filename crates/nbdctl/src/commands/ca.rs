@@ -101,8 +101,8 @@ fn init(dir: &Path, flags: &Init) -> Result<(Authority, Report), Failure> {
                 dir.join("ca").display()
             );
             if flags.hosts.is_empty() {
-                advice += "\nClients on other machines need the load balancer's name in its \
-                           certificate: nbdctl ca renew --host NAME";
+                advice += "\nIf clients use another address than those of the nodes, add it to the \
+                           certificates: nbdctl ca renew --host NAME";
             }
             (created?, advice)
         }
@@ -137,7 +137,13 @@ fn issue(ca: &Authority, flags: &Issue) -> Result<Report, Failure> {
     if let Some(owner) = flags.owner {
         owner.take_over(&issued.directory)?;
     }
-    let advice = deliver(ca, &issued, target)?;
+    let mut advice = deliver(ca, &issued, target)?;
+    if role == Role::Node {
+        for shared in ca.add_machine(&hosts)? {
+            let directory = shared.directory.display();
+            advice += &format!("\n{directory} is now valid on that machine too. Copy it there.");
+        }
+    }
     Ok(Report::Issued(issued, advice))
 }
 

@@ -233,6 +233,8 @@ fn with_tls_a_node_joins_only_with_its_own_certificate() {
     node.start();
     let (join, name) = (cluster.join_flag(), "--cluster-name=test");
     write(&cluster.balancer_with(&[&join, name]), "v");
+    // The certificate names the cluster too.
+    write(&cluster.balancer_with(&[&join]), "w");
     assert_eq!(cluster.control_with(&[&join, name]).get("/api/v1/volumes/v").status, 200);
 }
 

@@ -140,3 +140,18 @@ fn mistakes_get_a_reason_and_an_exit_code() {
     }
     assert_eq!(site.json("list --all").as_array().unwrap().len(), 4);
 }
+
+#[test]
+fn the_shared_certificates_are_valid_on_each_machine_and_name_their_cluster() {
+    let site = Site::new("--control https://[fd00::1]:8090");
+    assert!(site.run("issue node n4 --host 10.0.0.4", 0).contains("tls/balancer is now valid"));
+    assert!(!site.run("issue node n5 --host 10.0.0.4", 0).contains("tls/balancer"));
+    let list = site.json("list");
+    let hosts = |index: usize| list[index]["hosts"].as_array().unwrap()[3..].to_vec();
+    assert_eq!(hosts(0), ["n1", "n2.example", "10.0.0.4"]);
+    assert_eq!(hosts(1), ["n1", "n2.example", "fd00::1", "10.0.0.4"]);
+    for name in ["tls/balancer", "tls/control", "tls/n4"] {
+        let tls = nbd_tls::Tls::open(&site.0.path().join(name)).unwrap();
+        assert_eq!(tls.certificate().unwrap().cluster().as_deref(), Some("cinderblock"));
+    }
+}
