@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_api::ProblemType;
 use nbd_service::http::client;
 use nbd_tls::{LoadError, Tls};
 use serde::Serialize;
@@ -43,6 +44,8 @@ pub struct Client {
     /// The TLS directory, if the server needs it.
     tls: Option<Tls>,
     follows_tls: bool,
+    /// Gets the requests that a plain server refuses because it requires TLS.
+    secure: Option<Box<Self>>,
     response_timeout: Duration,
 }
 
@@ -91,12 +94,23 @@ impl Client {
             agent,
             tls,
             follows_tls: false,
+            secure: None,
             response_timeout: RESPONSE_TIMEOUT,
         })
     }
 
     pub(crate) fn following_tls(self) -> Self {
         Self { follows_tls: true, ..self }
+    }
+
+    /// Repeats a request over HTTPS if the plain server answers that it requires TLS.
+    ///
+    /// # Errors
+    /// The TLS directory is unusable.
+    pub fn or_https(&self, tls: &Path) -> Result<Self, LoadError> {
+        let secure = Self::open(self.server.clone().with_https(), self.token.clone(), Some(tls))?;
+        let secure = Some(Box::new(secure.with_timeout(self.response_timeout)));
+        Ok(Self { secure, ..self.clone() })
     }
 
     pub const fn server(&self) -> &Server {
@@ -164,7 +178,8 @@ impl Client {
             .build();
         let response = agent.run(request).map_err(|error| lost(server, false, error))?;
         if response.status() != StatusCode::OK {
-            return Err(read_response(server, false, response).err().unwrap_or(Error::NoEvents));
+            let error = read_response(server, false, response).err().unwrap_or(Error::NoEvents);
+            return self.secure_after(error)?.events(url);
         }
         let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
         if !kind.is_some_and(|kind| kind.starts_with(EVENT_STREAM)) {
@@ -203,8 +218,15 @@ impl Client {
         let may_repeat = self.choice.has_several() && (!changes || key.is_some());
         match send(self.pick(&agent)?) {
             Err(error) if may_repeat && error.is_unavailable() => send(self.pick(&agent)?),
+            Err(error) => self.secure_after(error)?.call(method, url, body, key),
             result => result,
         }
+    }
+
+    /// The client that may repeat a refused request, or else the refusal.
+    fn secure_after(&self, error: Error) -> Result<&Self, Error> {
+        let needs_tls = error.problem_type() == Some(ProblemType::TlsRequired);
+        self.secure.as_deref().filter(|_| needs_tls).ok_or(error)
     }
 
     fn pick(&self, agent: &Agent) -> Result<&Server, Error> {

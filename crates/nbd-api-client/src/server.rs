@@ -29,6 +29,10 @@ impl Server {
         Self { is_https: self.is_https.or(Some(has_tls)), ..self }
     }
 
+    pub(crate) fn with_https(self) -> Self {
+        Self { is_https: Some(true), ..self }
+    }
+
     pub fn is_https(&self) -> bool {
         self.is_https == Some(true)
     }

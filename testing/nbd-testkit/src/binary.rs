@@ -41,7 +41,7 @@ pub fn nbdctl() -> Command {
 pub fn without_settings(program: impl AsRef<Path>) -> Command {
     let mut command = Command::new(program.as_ref());
     remove_variables(&mut command, &["NBD", "RUST_LOG", "AWS_"]);
-    command.stdin(Stdio::null());
+    command.env("NBDCTL_MACHINE_CONFIG", "/nonexistent").stdin(Stdio::null());
     command
 }
 

@@ -30,7 +30,12 @@ impl Client {
     pub(crate) fn with_timeout(response_timeout: Duration, settings: Settings) -> Self {
         let Settings { server, token, tls, .. } = &settings;
         let api = nbd_api_client::Client::new(server.clone(), token.clone(), tls.as_deref());
-        Self { api: api.map(|api| api.with_timeout(response_timeout)), settings }
+        let api = api.map(|api| api.with_timeout(response_timeout)).map(|api| match tls {
+            // The default server is plain under `nbdctl up`, where only NBD needs the directory.
+            Some(tls) if !settings.is_explicit => api.or_https(tls).unwrap_or(api),
+            _ => api,
+        });
+        Self { api, settings }
     }
 
     pub(crate) const fn settings(&self) -> &Settings {

@@ -3,6 +3,7 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +12,12 @@ use nbd_api_client::{AddressList, SERVER_ENV, Server, TLS_ENV, TOKEN_ENV, Token,
 use serde::Deserialize;
 
 use crate::failure::Failure;
+
+/// The configuration file for users who have none, such as root and the systemd units.
+const MACHINE_FILE: &str = "/etc/cinderblock/nbdctl.toml";
+
+/// Replaces [`MACHINE_FILE`].
+const MACHINE_FILE_ENV: &str = "NBDCTL_MACHINE_CONFIG";
 
 /// The output format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Deserialize)]
@@ -48,7 +55,8 @@ pub(crate) struct ApiFlags {
     tls: Option<OsString>,
 
     /// The configuration file: TOML with server, nbd, token, token_file, tls and output. Default:
-    /// $XDG_CONFIG_HOME/cinderblock/nbdctl.toml, else ~/.config/cinderblock/nbdctl.toml.
+    /// $XDG_CONFIG_HOME/cinderblock/nbdctl.toml, else ~/.config/cinderblock/nbdctl.toml, else
+    /// /etc/cinderblock/nbdctl.toml.
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
 
@@ -237,7 +245,16 @@ fn expand_home(path: &Path, env: &dyn Fn(&str) -> Option<String>) -> PathBuf {
     }
 }
 
+/// The user's file. Without one, the machine's file counts if the user may read it.
 fn default_file(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
+    let own = user_file(env);
+    let machine = PathBuf::from(env(MACHINE_FILE_ENV).unwrap_or_else(|| MACHINE_FILE.to_owned()));
+    // A file that cannot be checked may name another cluster, so reading it must fail the command.
+    let lacks_own = own.as_ref().is_none_or(|file| matches!(file.try_exists(), Ok(false)));
+    if lacks_own && File::open(&machine).is_ok() { Some(machine) } else { own }
+}
+
+fn user_file(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
     // The XDG specification requires ignoring relative paths.
     let xdg = env("XDG_CONFIG_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
     let directory = xdg.or_else(|| env("HOME").map(|home| Path::new(&home).join(".config")))?;

@@ -32,6 +32,9 @@ const DIRECTORY: &str = "tls";
 /// The CA of an `nbdctl up` that runs with its default directory.
 pub(crate) const DIRECTORY_OF_UP: &str = "data/tls";
 
+/// Where the systemd units expect the CA.
+const DIRECTORY_OF_UNITS: &str = "/var/lib/cinderblock/tls";
+
 /// Every process gets these hosts, for probes, forwarded ports and clients on the same machine.
 pub(crate) const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -70,7 +73,10 @@ fn open(dir: Option<&Path>) -> Result<Authority, Error> {
     match dir {
         Some(dir) => Authority::open(dir),
         None => Authority::open(DIRECTORY.as_ref()).or_else(|error| match error {
-            Error::Missing(_) => Authority::open(DIRECTORY_OF_UP.as_ref()).map_err(|_| error),
+            Error::Missing(_) => [DIRECTORY_OF_UP, DIRECTORY_OF_UNITS]
+                .iter()
+                .find_map(|dir| Authority::open(dir.as_ref()).ok())
+                .ok_or(error),
             error => Err(error),
         }),
     }

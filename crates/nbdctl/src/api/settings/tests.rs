@@ -54,7 +54,8 @@ fn header(settings: &Settings) -> Option<String> {
 
 #[test]
 fn the_default_server_is_local() {
-    let settings = Settings::resolve(&ApiFlags::default(), &|_| None).unwrap();
+    let no_file = |name: &str| (name == MACHINE_FILE_ENV).then(|| "/nonexistent".to_owned());
+    let settings = Settings::resolve(&ApiFlags::default(), &no_file).unwrap();
     assert_eq!(settings.server.to_string(), "http://127.0.0.1:8090");
     assert_eq!((settings.token, settings.format), (None, Format::Table));
 }
@@ -166,4 +167,15 @@ fn each_server_of_a_list_gets_the_token() {
     }
     World::new("server = []").is_refused(&["not a valid server"]);
     World::new("nbd = 10809").is_refused(&["line 1", "an address in quotes"]);
+}
+
+#[test]
+fn the_file_of_the_machine_counts_only_without_one_of_the_user() {
+    let mut world = World::new("output = 'json'");
+    let machine = world.file("machine.toml", "server = 'a:1'\ntls = 'root'");
+    world.env.insert(MACHINE_FILE_ENV, machine.display().to_string());
+    assert_eq!(world.settings().tls, None);
+    fs::remove_file(world.settings().config).unwrap();
+    assert_eq!(world.settings().server.to_string(), "https://a:1");
+    assert_eq!(world.settings().tls, Some(world.directory.path().join("root")));
 }

@@ -22,7 +22,8 @@ Examples:
 /// Flags of `nbdctl ca`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The directory of the CA. Default: ./tls, else the ./data/tls of `nbdctl up`.
+    /// The directory of the CA. Default: ./tls, else the ./data/tls of `nbdctl up`, else
+    /// /var/lib/cinderblock/tls.
     #[arg(long, global = true, value_name = "DIR")]
     pub(super) dir: Option<PathBuf>,
 
@@ -88,7 +89,7 @@ pub(super) struct Init {
     pub(super) control: Option<String>,
 
     /// Give the new directories and files to this user and group. Needs root.
-    #[arg(long, value_name = "UID:GID", conflicts_with = "next")]
+    #[arg(long, value_name = "USER:GROUP", conflicts_with = "next")]
     pub(super) owner: Option<Owner>,
 
     /// Succeed without a change if the CA exists.
@@ -118,7 +119,7 @@ pub(super) struct Issue {
     pub(super) cluster: Option<PathBuf>,
 
     /// Give the new directory and its files to this user and group. Needs root.
-    #[arg(long, value_name = "UID:GID")]
+    #[arg(long, value_name = "USER:GROUP")]
     pub(super) owner: Option<Owner>,
 
     #[command(flatten)]

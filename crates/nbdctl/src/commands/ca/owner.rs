@@ -19,14 +19,24 @@ pub(super) struct Owner {
 }
 
 impl FromStr for Owner {
-    type Err = &'static str;
+    type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parse = |(user, group): (&str, &str)| {
-            Some(Self { user: user.parse().ok()?, group: group.parse().ok()? })
-        };
-        text.split_once(':').and_then(parse).ok_or("expected two numbers, such as 10001:10001")
+    fn from_str(text: &str) -> Result<Self, String> {
+        let expected = "expected USER:GROUP, such as cinderblock:cinderblock or 10001:10001";
+        let (user, group) = text.split_once(':').ok_or(expected)?;
+        Ok(Self { user: number(user, "/etc/passwd")?, group: number(group, "/etc/group")? })
     }
+}
+
+/// Reads the file itself, because a static program cannot load the system's name services.
+fn number(name: &str, file: &str) -> Result<u32, String> {
+    let listed = || {
+        let text = String::from_utf8_lossy(&fs::read(file).ok()?).into_owned();
+        let line = text.lines().find(|line| line.split(':').next() == Some(name))?;
+        line.split(':').nth(2)?.parse().ok()
+    };
+    let found = name.parse().ok().or_else(listed);
+    found.ok_or_else(|| format!("{file} has no {name:?}; correct the name, or give its number"))
 }
 
 impl Owner {
@@ -69,9 +79,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_is_two_numbers() {
+    fn an_owner_is_two_numbers_or_names() {
+        assert_eq!("root:root".parse(), Ok(Owner { user: 0, group: 0 }));
         assert_eq!("1:20".parse(), Ok(Owner { user: 1, group: 20 }));
-        for bad in ["", "1", "1:", "root:root", "-1:1", "1:2:3"] {
+        for bad in ["", "1", "1:", "no such user:root", "-1:1", "1:2:3"] {
             assert!(bad.parse::<Owner>().is_err(), "{bad}");
         }
     }

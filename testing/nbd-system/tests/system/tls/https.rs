@@ -187,3 +187,16 @@ fn tokens_work_with_a_public_certificate_and_the_cas_of_the_system() {
     list.env("SSL_CERT_FILE", public.control().join("ca-cert.pem")).env("NBDCTL_TOKEN", "look");
     exits(list.arg(format!("--server={}", url(&control, ""))).args(["volume", "list"]), 0);
 }
+
+#[test]
+fn a_client_of_the_default_server_changes_to_https_if_that_is_required() {
+    let ca = strict_ca();
+    let cluster = cluster(&ca);
+    let control = cluster.control_with(&[&flag("tls", &ca.control())]);
+    let server = format!("http://127.0.0.1:{}", control.http_address().1);
+    let plain = nbd_api_client::Client::new(server.parse().unwrap(), None, None).unwrap();
+    let request = nbd_api_client::requests::cluster();
+    assert!(plain.ask(&request).is_err());
+    let admin = ca.issue(Role::Admin, "ops", Validity::default());
+    assert_eq!(plain.or_https(&admin).unwrap().ask(&request).unwrap().name, "demo");
+}
