@@ -5,12 +5,14 @@
 //! - `explain`: turns errors into messages, hints and exit codes.
 //! - `copy`: gives the client to a copy.
 //! - `events`: watches an operation.
+//! - `wait`: repeats a check.
 
 mod client;
 mod copy;
 mod events;
 mod explain;
 mod settings;
+mod wait;
 
 pub(crate) use nbd_api_client::requests::{self, List};
 pub(crate) use nbd_api_client::{ApiResponse, ListScope, Reply, Request, Url};
@@ -18,6 +20,7 @@ pub(crate) use nbd_api_client::{ApiResponse, ListScope, Reply, Request, Url};
 pub(crate) use self::client::Client;
 pub(crate) use self::events::WatchEvent;
 pub(crate) use self::settings::{ApiFlags, Format, Settings};
+pub(crate) use self::wait::WaitFlags;
 use crate::labels::Label;
 
 /// Restricts a list to the items that have all of `labels`.

@@ -96,7 +96,7 @@ enum Command {
     Operation(operation::Args),
     /// Show the health of the cluster.
     #[command(after_help = health::HELP, alias = "status")]
-    Health,
+    Health(api::WaitFlags),
     /// Show the activity of volumes and shards.
     #[command(after_help = top::HELP, alias = "stats")]
     Top(top::Args),
@@ -253,7 +253,7 @@ fn main() -> ExitCode {
         Command::Cluster(args) => cluster::run(args, &api_flags),
         Command::Tls(args) => tls::run(&args, &api_flags),
         Command::Operation(args) => operation::run(args, &api_flags),
-        Command::Health => health::run(&api_flags),
+        Command::Health(wait) => health::run(wait, &api_flags),
         Command::Events(args) => events::run(&args, &api_flags),
         Command::Df => df::run(&api_flags),
         Command::SupportBundle(args) => support_bundle::run(&args, &api_flags),

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use nbd_api::{Cluster, ClusterHealth, CopyAges, HealthStatus};
 use nbd_service::stderr;
 
-use crate::api::{ApiFlags, requests};
+use crate::api::{ApiFlags, WaitFlags, requests};
 use crate::commands::shard;
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::human;
@@ -20,6 +20,7 @@ exit code. Mere advice on a healthy cluster appears only on a terminal.
 
 Examples:
   nbdctl health
+  nbdctl health --wait --timeout 10m
   nbdctl health --output json | jq -r .status
   nbdctl health > /dev/null || echo 'cluster is unhealthy'
 
@@ -30,9 +31,9 @@ Exit codes:
 `nbdctl --help` lists the other codes.";
 
 /// Prints the health of the cluster. The exit code reflects the status.
-pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
+pub(crate) fn run(wait: WaitFlags, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
-    let response = context.client.send(&requests::health())?;
+    let response = wait.send(&context.client, &requests::health(), obstacle)?;
     let health = response.value()?;
     if context.out.is_json() {
         context.out.print_response(&response, |_, _| String::new())?;
@@ -60,6 +61,13 @@ pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
         HealthStatus::Degraded => Err(Failure::silent(FAILED)),
         HealthStatus::Down => Err(Failure::silent(UNAVAILABLE)),
     }
+}
+
+fn obstacle(health: ClusterHealth) -> Option<String> {
+    let mut sick = health.shards.into_iter().filter(|it| it.status != HealthStatus::Ok);
+    let reason = sick.find_map(|it| Some(format!("shard {}: {}", it.shard, it.reason?)));
+    let reason = reason.unwrap_or_else(|| "the cluster is not healthy".to_owned());
+    (health.status != HealthStatus::Ok).then_some(reason)
 }
 
 fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {

@@ -9,7 +9,7 @@ use std::io::Write as _;
 use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState, UpdateNode};
 
-use crate::api::{ApiFlags, ListScope, requests};
+use crate::api::{ApiFlags, ListScope, WaitFlags, requests};
 use crate::commands::operation;
 use crate::commands::shard::{optional, role};
 use crate::failure::Failure;
@@ -58,6 +58,8 @@ enum Command {
         /// The names of the nodes that stop together.
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
+        #[command(flatten)]
+        wait: WaitFlags,
     },
     /// Keep leadership and new replicas away from a node.
     #[command(after_help = "Example:\n  nbdctl node cordon nbd-1-1")]
@@ -119,7 +121,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             context.show(&requests::node(&node), details)
         }
         Command::Drain { node, wait } => stop::drain(context, &node, wait),
-        Command::OkToStop { nodes } => stop::check(context, &nodes),
+        Command::OkToStop { nodes, wait } => stop::check(context, &nodes, wait),
         Command::Cordon { node } => cordon(context, &node, true),
         Command::Uncordon { node } => cordon(context, &node, false),
         Command::Set { node, zone } => {

@@ -11,3 +11,4 @@ mod snapshots;
 mod support;
 mod terminal;
 mod version;
+mod wait;

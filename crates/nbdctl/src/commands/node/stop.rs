@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nbd_api::{StopBlocker, StopCheck};
 use nbd_service::stderr;
 
-use crate::api::{Client, Request, requests};
+use crate::api::{Client, Request, WaitFlags, requests};
 use crate::commands::operation;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::output::{CommandContext, Output};
@@ -20,7 +20,7 @@ const SETTLE_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) const CHECK_HELP: &str = "\
 Examples:
-  nbdctl node ok-to-stop nbd-1-1 && systemctl stop nbd-replica@nbd-1-1
+  nbdctl node ok-to-stop nbd-1-1 --wait && systemctl stop nbd-replica@nbd-1-1
   nbdctl node ok-to-stop nbd-1-1 nbd-2-1         # two nodes of one machine
 
 If a shard would lack a majority of healthy, caught-up voters, the exit code is 3.";
@@ -35,8 +35,14 @@ the exit code is 3, and the node stays cordoned. A healthy shard with one or two
 a warning.";
 
 /// Prints whether `nodes` can be stopped together. The exit code reflects the result.
-pub(super) fn check(mut context: CommandContext, nodes: &[String]) -> Result<(), Failure> {
-    let response = context.client.send(&requests::ok_to_stop(nodes))?;
+pub(super) fn check(
+    mut context: CommandContext,
+    nodes: &[String],
+    wait: WaitFlags,
+) -> Result<(), Failure> {
+    let response = wait.send(&context.client, &requests::ok_to_stop(nodes), |check| {
+        check.blockers.into_iter().next().filter(|_| !check.ok).map(|blocker| blocker.reason)
+    })?;
     let check = response.value()?;
     let printed = context.out.print_response(&response, check_text);
     // A closed output counts as success, which must not hide the refusal.
