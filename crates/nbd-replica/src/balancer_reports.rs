@@ -14,6 +14,9 @@ use tonic::{Request, Response, Status};
 
 use crate::limits::BALANCER_REPORTS_MAX;
 
+/// The version of all load balancers that report none.
+const UNREPORTED_VERSION: &str = "0.1.0";
+
 /// The last report of each load balancer. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct BalancerReports {
@@ -56,6 +59,11 @@ impl BalancerReports {
             address: report.address.clone(),
             is_stopping: report.is_stopping,
             has_stale_contacts: report.has_stale_contacts,
+            machine_address: report.machine_address.clone(),
+            version: match report.version.as_str() {
+                "" => UNREPORTED_VERSION.to_owned(),
+                version => version.to_owned(),
+            },
             silent_ms: since(*last),
             known_ms: since(*first),
         };
@@ -63,7 +71,8 @@ impl BalancerReports {
     }
 
     fn record(&self, mut report: v1::BalancerTls, now: Instant) -> Result<(), CallRefusal> {
-        if report.name.len().max(report.address.len()) > PROCESS_NAME_BYTES_MAX {
+        let texts = [&report.name, &report.address, &report.machine_address, &report.version];
+        if texts.iter().any(|text| text.len() > PROCESS_NAME_BYTES_MAX) {
             return Err(CallRefusal::Malformed("the load balancer's name or address is too long"));
         }
         let mut entries = self.entries.lock();

@@ -3421,6 +3421,12 @@ pub struct BalancerTls {
     /// The process keeps no map, and its file or `--join` names no node that stays in the cluster.
     #[prost(bool, tag = "6")]
     pub has_stale_contacts: bool,
+    /// Its machine's address, if it listens on all interfaces. Empty if it is unknown.
+    #[prost(string, tag = "7")]
+    pub machine_address: ::prost::alloc::string::String,
+    /// As `GetNodeReply.version`. Version 0.1.0 sends none.
+    #[prost(string, tag = "8")]
+    pub version: ::prost::alloc::string::String,
 }
 /// What a node remembers of a load balancer's process. The first four fields are from its reports.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3441,6 +3447,10 @@ pub struct KnownBalancer {
     pub known_ms: u64,
     #[prost(bool, tag = "7")]
     pub has_stale_contacts: bool,
+    #[prost(string, tag = "8")]
+    pub machine_address: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub version: ::prost::alloc::string::String,
 }
 /// The state of a process that has a TLS directory.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3464,6 +3474,12 @@ pub struct TlsStatus {
     /// Absent in earlier releases.
     #[prost(message, optional, tag = "7")]
     pub warnings: ::core::option::Option<TlsWarnings>,
+    /// The host names and IP addresses in the certificate. Only load balancers send them.
+    #[prost(string, repeated, tag = "8")]
+    pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The highest number of a revocation list in the files; 0 without one. Absent in version 0.1.0.
+    #[prost(uint64, optional, tag = "9")]
+    pub revocation_number: ::core::option::Option<u64>,
 }
 /// What an operator must correct in a TLS directory.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3474,6 +3490,9 @@ pub struct TlsWarnings {
     /// Why a file cannot be used. Empty if all files are in effect.
     #[prost(string, tag = "2")]
     pub reload_error: ::prost::alloc::string::String,
+    /// Why the automatic renewal fails, or would fail now. Empty if it works, or is off.
+    #[prost(string, tag = "3")]
+    pub renewal_error: ::prost::alloc::string::String,
 }
 /// A certificate that expires soon or has expired.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -88,7 +88,7 @@ impl Security {
     /// The policy, the certificate and the plain connections. `None` without a TLS directory.
     #[must_use]
     pub fn status(&self) -> Option<v1::TlsStatus> {
-        let Shared { tls, plain, .. } = &**self.0.as_ref()?;
+        let Shared { tls, plain, role, .. } = &**self.0.as_ref()?;
         let (policy, certificate) = (tls.policy(), tls.certificate()?);
         let ms = |time: SystemTime| {
             time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().saturating_mul(1000)
@@ -98,14 +98,21 @@ impl Security {
             Some(v1::ExpiringCertificate { file: file.to_owned(), ca, expires_ms })
         });
         let reload_error = tls.problems().first().map(ToString::to_string).unwrap_or_default();
+        let renewal_error = tls.renewal_error().unwrap_or_default();
         Some(v1::TlsStatus {
+            hosts: if matches!(role, OwnRole::Balancer) { certificate.hosts() } else { Vec::new() },
+            revocation_number: Some(tls.revocation_number()),
             clients_policy: policy.clients.to_string(),
             nodes_policy: policy.nodes.to_string(),
             http_policy: policy.http.to_string(),
             serial: certificate.identity.serial,
             expires_ms: ms(certificate.not_after),
             plain: plain.to_wire(),
-            warnings: Some(v1::TlsWarnings { expiring: expiring.collect(), reload_error }),
+            warnings: Some(v1::TlsWarnings {
+                expiring: expiring.collect(),
+                reload_error,
+                renewal_error,
+            }),
         })
     }
 }

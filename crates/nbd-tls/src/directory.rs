@@ -34,6 +34,7 @@ struct Shared {
     problems: Mutex<Vec<LoadError>>,
     /// The streams whose peer has a certificate. Closed ones stay until the list is full.
     streams: Mutex<Vec<Weak<Secured>>>,
+    renewal_error: Mutex<Option<String>>,
 }
 
 /// Reports that other files have taken effect.
@@ -70,6 +71,7 @@ impl Tls {
             own: None,
             http: None,
             revoked: Arc::default(),
+            revocation_number: 0,
             policy: Policy::default(),
         };
         Self::with(PathBuf::new(), loaded)
@@ -86,6 +88,7 @@ impl Tls {
             loaded,
             problems: Mutex::default(),
             streams: Mutex::default(),
+            renewal_error: Mutex::default(),
         }))
     }
 
@@ -122,6 +125,22 @@ impl Tls {
     #[must_use]
     pub fn problems(&self) -> Vec<LoadError> {
         self.0.problems.lock().clone()
+    }
+
+    /// Why the automatic renewal fails, as its task has last reported.
+    #[must_use]
+    pub fn renewal_error(&self) -> Option<String> {
+        self.0.renewal_error.lock().clone()
+    }
+
+    pub fn set_renewal_error(&self, error: Option<String>) {
+        *self.0.renewal_error.lock() = error;
+    }
+
+    /// The highest number of a revocation list in the files, or 0.
+    #[must_use]
+    pub fn revocation_number(&self) -> u64 {
+        self.0.loaded.borrow().revocation_number
     }
 
     #[must_use]

@@ -134,8 +134,9 @@ impl Files {
     }
 
     /// The lists are as trustworthy as `ca-cert.pem` beside them, so signatures are not checked.
-    pub(crate) fn revoked(&self) -> Result<HashSet<CertificateId>, LoadError> {
-        let mut revoked = HashSet::new();
+    /// Also returns the highest number of a list, which a CA raises with each change.
+    pub(crate) fn revoked(&self) -> Result<(HashSet<CertificateId>, u64), LoadError> {
+        let (mut revoked, mut number) = (HashSet::new(), 0);
         // OpenSSL also takes lists from the file of the CAs. `authorities` reports its defects.
         let mut lists: Vec<CertificateRevocationListDer<'static>> =
             self.ca.pem("revocation list").unwrap_or_default();
@@ -145,11 +146,13 @@ impl Files {
         for der in lists {
             let (_, list) = CertificateRevocationList::from_der(&der)
                 .map_err(|_| self.crl.error("a revocation list is damaged; copy the file again"))?;
+            number =
+                number.max(list.crl_number().and_then(|it| u64::try_from(it).ok()).unwrap_or(0));
             let issuer = list.issuer().as_raw();
             let serials = list.iter_revoked_certificates().map(|entry| entry.raw_serial());
             revoked.extend(serials.map(|serial| (issuer.to_vec(), serial_text(serial))));
         }
-        Ok(revoked)
+        Ok((revoked, number))
     }
 
     /// Returns `None` if the file is missing or empty.

@@ -144,6 +144,12 @@ impl Certificate {
         })
     }
 
+    /// The host names and IP addresses at which clients accept this certificate.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<String> {
+        self.names().into_iter().filter(|name| !name.ends_with(INTERNAL_DOMAIN)).collect()
+    }
+
     fn names(&self) -> Vec<String> {
         let Ok((_, parsed)) = X509Certificate::from_der(&self.der) else { return Vec::new() };
         let Ok(Some(names)) = parsed.subject_alternative_name() else { return Vec::new() };

@@ -28,6 +28,7 @@ pub(crate) struct Loaded {
     pub(crate) own: Option<Credentials>,
     pub(crate) http: Option<Credentials>,
     pub(crate) revoked: Arc<HashSet<CertificateId>>,
+    pub(crate) revocation_number: u64,
     pub(crate) policy: Policy,
 }
 
@@ -36,12 +37,16 @@ impl Loaded {
     /// process must run, so that it serves plain connections and finds the next certificate.
     pub(crate) fn first(files: &Files, owner: Owner) -> Result<Self, LoadError> {
         let has_own = owner == Owner::Process || !files.cert.is_missing();
+        let (authorities, own) =
+            (files.authorities()?, has_own.then(|| files.credentials()).transpose()?);
+        let (revoked, revocation_number) = files.revoked()?;
         Ok(Self {
             owner,
-            authorities: files.authorities()?,
-            own: has_own.then(|| files.credentials()).transpose()?,
+            authorities,
+            own,
             http: files.http_credentials()?,
-            revoked: Arc::new(files.revoked()?),
+            revoked: Arc::new(revoked),
+            revocation_number,
             policy: files.policy()?.unwrap_or_default(),
         })
     }
@@ -63,6 +68,7 @@ impl Loaded {
         };
         self.policy != other.policy
             || self.revoked.len() != other.revoked.len()
+            || self.revocation_number != other.revocation_number
             || self.authorities.certificates != other.authorities.certificates
             || chains(self) != chains(other)
     }
@@ -73,7 +79,8 @@ impl Loaded {
     }
 
     fn take_revocations(&mut self, files: &Files) -> Result<(), LoadError> {
-        let listed = files.revoked()?;
+        let (listed, number) = files.revoked()?;
+        self.revocation_number = number;
         if !listed.is_subset(&self.revoked) {
             Arc::make_mut(&mut self.revoked).extend(listed);
         }

@@ -28,7 +28,7 @@ fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
     let mut warnings = Vec::new();
     for (node, who, tls) in nodes.chain(balancers).chain([own]) {
         let Some(tls) = tls else { continue };
-        let v1::TlsWarnings { expiring, reload_error } =
+        let v1::TlsWarnings { expiring, reload_error, .. } =
             tls.warnings.clone().unwrap_or_else(|| of_earlier_release(tls.expires_ms, now_ms));
         for certificate in &expiring {
             let (message, advice) = describe(certificate, &who, now_ms);
