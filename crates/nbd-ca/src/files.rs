@@ -83,6 +83,12 @@ pub(crate) fn replace(dir: &Path, files: &[Content<'_>]) -> Result<(), Error> {
     })
 }
 
+/// The caller holds the lock of the CA, so one name is enough.
+pub(crate) fn check_writable(dir: &Path) -> Result<(), Error> {
+    let path = dir.join(".probe");
+    File::create(&path).and_then(|_| fs::remove_file(&path)).map_err(Error::io("write", dir))
+}
+
 pub(crate) fn sync(dir: &Path) -> Result<(), Error> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(Error::io("sync", dir))
 }

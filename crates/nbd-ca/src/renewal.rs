@@ -62,6 +62,19 @@ impl fmt::Debug for RenewalRequest {
 }
 
 impl Authority {
+    /// Fails as [`sign_renewal`](Self::sign_renewal) would for a valid request, but signs nothing.
+    ///
+    /// # Errors
+    /// The holder of `serial` may not renew, or the CA's files fail.
+    pub fn check_renewal(&self, serial: &str) -> Result<(), Error> {
+        let (_lock, record) = self.lock()?;
+        let (index, position) = record.find_serial(serial)?;
+        let holder = &record.holders[index];
+        check_renewable(&record, holder, &holder.certificates[position])?;
+        self.signer(&record)?;
+        files::check_writable(&self.ca_dir())
+    }
+
     /// Certifies the key in `request` for the holder of the certificate `serial` (hexadecimal).
     /// The caller must have verified that the sender owns this certificate. Returns the new
     /// certificate in PEM format.

@@ -114,7 +114,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(operations::list))
         .routes(routes!(operations::get, operations::cancel))
         .routes(routes!(operations::events))
-        .routes(routes!(certificates::renew))
+        .routes(routes!(certificates::check, certificates::renew))
 }
 
 /// All routes: resources, the console, probes and the API reference.

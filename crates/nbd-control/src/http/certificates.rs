@@ -1,12 +1,15 @@
-//! The handler for `/certificates/renew`.
+//! The handlers for `/certificates/renew`.
 
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use axum::{Extension, Json};
 use nbd_api::{ProblemType, RenewCertificate, RenewedCertificate};
+use nbd_ca::Authority;
 use nbd_service::http::Encrypted;
 use nbd_service::workers;
+use nbd_tls::Identity;
 use tracing::error;
 
 use super::input::{Body, Params};
@@ -32,21 +35,44 @@ pub(super) async fn renew(
 ) -> Result<Json<RenewedCertificate>, ErrorResponse> {
     params.none()?;
     // This comes first, because even a valid body can exceed what a stranger may send.
-    let Some(caller) = encrypted.and_then(|Extension(encrypted)| encrypted.peer) else {
-        let detail = "a renewal needs HTTPS and the current certificate of the process";
-        return Err(ErrorResponse::new(ProblemType::TlsRequired, detail));
-    };
+    let caller = caller(encrypted)?;
     let Body(mut fields) = body?;
     let request = fields.text("request", 1..=SIGNING_REQUEST_BYTES_MAX);
     let request = fields.required("request", request);
     fields.finish()?;
-    let Some(ca) = api.ca.clone() else {
-        let detail = "this control API renews no certificates: start it with --ca DIR";
-        return Err(ErrorResponse::conflict(detail));
-    };
+    let ca = authority(&api)?;
     // The verified certificate alone says whose certificate is renewed.
     let signed = workers::run_blocking(move || ca.sign_renewal(&caller.serial, &request)).await;
     signed.map(|certificate| Json(RenewedCertificate { certificate })).map_err(explain)
+}
+
+/// Check the renewal of a certificate
+///
+/// Fails as a renewal by the calling process would, but signs nothing.
+#[utoipa::path(
+    get, path = "/certificates/renew", tag = "cluster", operation_id = "checkRenewal",
+    responses((status = 204, description = "A renewal would succeed."))
+)]
+pub(super) async fn check(
+    State(api): State<Arc<Api>>,
+    encrypted: Option<Extension<Encrypted>>,
+    params: Params,
+) -> Result<StatusCode, ErrorResponse> {
+    params.none()?;
+    let (caller, ca) = (caller(encrypted)?, authority(&api)?);
+    workers::run_blocking(move || ca.check_renewal(&caller.serial)).await.map_err(explain)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn caller(encrypted: Option<Extension<Encrypted>>) -> Result<Identity, ErrorResponse> {
+    let detail = "a renewal needs HTTPS and the current certificate of the process";
+    let caller = encrypted.and_then(|Extension(encrypted)| encrypted.peer);
+    caller.ok_or_else(|| ErrorResponse::new(ProblemType::TlsRequired, detail))
+}
+
+fn authority(api: &Api) -> Result<Authority, ErrorResponse> {
+    let detail = "this control API renews no certificates: start it with --ca DIR";
+    api.ca.clone().ok_or_else(|| ErrorResponse::conflict(detail))
 }
 
 fn explain(error: nbd_ca::Error) -> ErrorResponse {

@@ -121,8 +121,10 @@ fn declare_problems(method: &str, operation: &mut Value) {
         operation["operationId"].as_str(),
         Some("listSessions" | "checkStop" | "createVolume")
     );
-    let needs_new_release =
-        matches!(operation["operationId"].as_str(), Some("getPlan" | "listSnapshotChanges"));
+    let may_be_unsupported = matches!(
+        operation["operationId"].as_str(),
+        Some("getPlan" | "listSnapshotChanges" | "checkRenewal")
+    );
     let may_be_missing = has_path || has_name;
     let changes = method != "get";
     let body = operation.get("requestBody").is_some();
@@ -131,7 +133,7 @@ fn declare_problems(method: &str, operation: &mut Value) {
         (401, true),
         (403, true),
         (404, may_be_missing),
-        (409, changes || needs_new_release),
+        (409, changes || may_be_unsupported),
         (413, body),
         (415, body),
         (422, changes),

@@ -10,6 +10,7 @@ use crate::fake::Fixture;
 const OPERATIONS: &[&str] = &[
     "GET /api/v1/activity",
     "GET /api/v1/balancers",
+    "GET /api/v1/certificates/renew",
     "POST /api/v1/certificates/renew",
     "GET /api/v1/cluster",
     "PATCH /api/v1/cluster",

@@ -6,12 +6,14 @@
 //!              proves who asks           CA that this process trusts
 //! ```
 //!
+//! Until a renewal is due, the process only checks that one would work. Health shows a failure.
+//!
 //! Processes that share a directory need no coordination. The others load the new files within a
 //! second, and their renewal is then no longer due. If two renew at once, one whole pair remains.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use nbd_ca::RenewalRequest;
 use nbd_tls::{Certificate, Tls};
@@ -40,8 +42,14 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 /// The last third of a lifetime has room for at least this many attempts.
 const ATTEMPTS_MIN: u32 = 20;
 
-/// The longest sleep. The clock of certificates can jump, and also runs while a machine sleeps.
-const SLEEP_MAX: Duration = Duration::from_secs(3600);
+/// The longest delay after a failed renewal.
+const RETRY_MAX: Duration = Duration::from_secs(3600);
+
+/// The time between checks, within which health learns that the CA is lost or back.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Checks may fail for this long without a warning, as they do while the control API starts.
+const CHECK_GRACE: Duration = Duration::from_secs(5);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -70,23 +78,31 @@ enum RenewalError {
 pub(super) async fn run(tls: Tls) -> Infallible {
     let share = DUE_SHARE + SPREAD_SHARE * rand::random::<f64>();
     let (mut changes, mut retry) = (tls.changes(), RETRY_MIN);
+    let mut failing_since = None;
     loop {
         let (Some(url), Some(own)) = (tls.policy().renew, tls.certificate()) else {
+            tls.set_renewal_error(None);
             changes.changed().await;
             continue;
         };
         let due = own.not_before + own.lifetime().mul_f64(share);
-        if let Ok(early) = due.duration_since(SystemTime::now()) {
+        if SystemTime::now() < due {
+            let pause = check_and_report(&tls, url, &mut failing_since).await;
+            let early = due.duration_since(SystemTime::now()).unwrap_or_default();
             retry = RETRY_MIN;
-            let _ = tokio::time::timeout(early.min(SLEEP_MAX), changes.changed()).await;
+            let _ = tokio::time::timeout(early.min(pause), changes.changed()).await;
             continue;
         }
         let (renewing, control) = (tls.clone(), url.clone());
         match workers::run_blocking(move || renew(&renewing, &control)).await {
-            Ok(new) => info!(certificate = %new.identity, "certificate renewed"),
+            Ok(new) => {
+                tls.set_renewal_error(None);
+                info!(certificate = %new.identity, "certificate renewed");
+            }
             Err(error) => {
                 let retry_in = HumanDuration::new(retry);
                 warn!(url, %error, %retry_in, "cannot renew the certificate");
+                tls.set_renewal_error(Some(format!("{url}: {error}")));
             }
         }
         // A success pauses too. With a wrong clock, the new certificate is due at once.
@@ -96,17 +112,40 @@ pub(super) async fn run(tls: Tls) -> Infallible {
     }
 }
 
+/// Returns the time until the next check.
+async fn check_and_report(tls: &Tls, url: String, failing_since: &mut Option<Instant>) -> Duration {
+    let (checking, control, started_at) = (tls.clone(), url.clone(), Instant::now());
+    let Err(error) = workers::run_blocking(move || check(&checking, &control)).await else {
+        *failing_since = None;
+        tls.set_renewal_error(None);
+        return CHECK_INTERVAL;
+    };
+    let failing_for = failing_since.get_or_insert(started_at).elapsed();
+    let text = Some(format!("{url}: {error}"));
+    if failing_for >= CHECK_GRACE && text != tls.renewal_error() {
+        warn!(url, %error, "the renewal of the certificate would fail");
+        tls.set_renewal_error(text);
+    }
+    (failing_for / 4).clamp(RETRY_MIN, CHECK_INTERVAL)
+}
+
+/// Fails as [`renew`] would, but changes nothing. This blocks.
+fn check(tls: &Tls, control: &str) -> Result<(), RenewalError> {
+    match ask(tls, control, None) {
+        // An earlier release knows no check. It has at least accepted the connection.
+        Ok(_) | Err(RenewalError::Refused { status: 405, .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
 fn next_retry(retry: Duration, lifetime: Duration) -> Duration {
-    (retry * 2).min(lifetime / 3 / ATTEMPTS_MIN).clamp(RETRY_MIN, SLEEP_MAX)
+    (retry * 2).min(lifetime / 3 / ATTEMPTS_MIN).clamp(RETRY_MIN, RETRY_MAX)
 }
 
 /// Replaces the key and the certificate in the directory of `tls`. This blocks.
 fn renew(tls: &Tls, control: &str) -> Result<Certificate, RenewalError> {
-    // The CA records each certificate for ever, so ask only for one that can be stored.
-    rustix::fs::access(tls.dir(), Access::WRITE_OK)
-        .map_err(|cause| RenewalError::ReadOnly { dir: tls.dir().to_owned(), cause })?;
     let request = RenewalRequest::new()?;
-    let pem = ask(tls, control, &request)?;
+    let pem = ask(tls, control, Some(&request))?;
     // A running process would ignore an unusable certificate, but it could not start with it.
     let new = tls.check_renewed(&pem).map_err(RenewalError::Unusable)?;
     request.install(tls.dir(), &pem)?;
@@ -114,8 +153,11 @@ fn renew(tls: &Tls, control: &str) -> Result<Certificate, RenewalError> {
     Ok(new)
 }
 
-/// Returns the new certificate in PEM format.
-fn ask(tls: &Tls, control: &str, request: &RenewalRequest) -> Result<String, RenewalError> {
+/// Returns the new certificate in PEM format. Without a request, it only checks.
+fn ask(tls: &Tls, control: &str, request: Option<&RenewalRequest>) -> Result<String, RenewalError> {
+    // The CA records each certificate for ever, so ask only for one that can be stored.
+    rustix::fs::access(tls.dir(), Access::WRITE_OK)
+        .map_err(|cause| RenewalError::ReadOnly { dir: tls.dir().to_owned(), cause })?;
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
@@ -127,15 +169,18 @@ fn ask(tls: &Tls, control: &str, request: &RenewalRequest) -> Result<String, Ren
         let refusal = client::refusal(&error);
         RenewalError::Unanswered(refusal.map_or_else(|| error.to_string(), |it| it.to_string()))
     };
-    let mut response = client::agent(config, tls.clone())
-        .post(format!("{}{RENEWAL_PATH}", control.trim_end_matches('/')))
-        .content_type("application/json")
-        .send(json!({"request": request.pem()}).to_string())
-        .map_err(unanswered)?;
+    let agent = client::agent(config, tls.clone());
+    let url = format!("{}{RENEWAL_PATH}", control.trim_end_matches('/'));
+    let response = match request.map(|request| json!({"request": request.pem()})) {
+        Some(body) => agent.post(url).content_type("application/json").send(body.to_string()),
+        None => agent.get(url).call(),
+    };
+    let mut response = response.map_err(unanswered)?;
     let body = response.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec();
     let answer: Value = serde_json::from_slice(&body.map_err(unanswered)?).unwrap_or_default();
     match answer["certificate"].as_str() {
         Some(pem) if response.status().is_success() => Ok(pem.to_owned()),
+        None if request.is_none() && response.status() == 204 => Ok(String::new()),
         _ => {
             let detail = answer["detail"].as_str().unwrap_or("this is no control API");
             let detail = detail.chars().take(DETAIL_CHARS_MAX).collect();

@@ -10,3 +10,4 @@ mod mutual;
 mod renewal;
 mod status;
 mod up;
+mod warnings;

@@ -1,10 +1,10 @@
-//! Certificates that expire soon or have expired, and TLS files that cannot be used.
+//! Certificates that expire or cannot be renewed, and TLS files that are unusable or out of date.
 
 use std::collections::BTreeSet;
 
 use nbd_api::HealthWarning;
 use nbd_rpc::v1;
-use nbd_tls::files::{CA_CERT, SERVER_CERT};
+use nbd_tls::files::{CA_CERT, CA_CRL, SERVER_CERT};
 
 use super::{duration, warning};
 use crate::limits::CERTIFICATE_WARNING_MS;
@@ -14,6 +14,7 @@ const RENEW: &str = "run `nbdctl ca renew` and copy the TLS directories; if the 
                      itself, its log says why it cannot";
 const CHANGE_CA: &str = "start a change of the CA with `nbdctl ca init --next`, or remove a CA \
                          that is no longer used";
+const MEND_RENEWAL: &str = "run that control API with --ca, or correct `renew` in policy.toml";
 const REPLACE: &str = "get a new certificate from its issuer, and replace the file";
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
@@ -26,13 +27,26 @@ fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
     let balancers = balancers.map(|it| (None, format!("the load balancer {}", it.name), &it.tls));
     let own = (None, "the control API".to_owned(), &overview.own_tls);
     let mut warnings = Vec::new();
-    for (node, who, tls) in nodes.chain(balancers).chain([own]) {
+    let processes = Vec::from_iter(nodes.chain(balancers).chain([own]));
+    // The first list of a CA is empty, so a process may do without it.
+    let list_of = |tls: &v1::TlsStatus| Some(tls.revocation_number?.max(1));
+    let newest_list = processes.iter().filter_map(|(_, _, tls)| list_of(tls.as_ref()?)).max();
+    for (node, who, tls) in processes {
         let Some(tls) = tls else { continue };
-        let v1::TlsWarnings { expiring, reload_error, .. } =
+        let v1::TlsWarnings { expiring, reload_error, renewal_error } =
             tls.warnings.clone().unwrap_or_else(|| of_earlier_release(tls.expires_ms, now_ms));
         for certificate in &expiring {
             let (message, advice) = describe(certificate, &who, now_ms);
             warnings.push(warning("certificate_expires", node, message, advice.to_owned()));
+        }
+        if list_of(tls).is_some_and(|number| Some(number) < newest_list) {
+            let message = format!("{who} has an old revocation list, and may admit revoked keys");
+            let advice = format!("copy the newest {CA_CRL} to its TLS directory");
+            warnings.push(warning("revocations_outdated", node, message, advice));
+        }
+        if !renewal_error.is_empty() {
+            let message = format!("{who} cannot renew its certificate at {renewal_error}");
+            warnings.push(warning("renewal_fails", node, message, MEND_RENEWAL.to_owned()));
         }
         if !reload_error.is_empty() {
             let message = format!("{who} {reload_error}");
