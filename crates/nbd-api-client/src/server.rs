@@ -37,6 +37,12 @@ impl Server {
         self.is_https == Some(true)
     }
 
+    /// Whether all addresses lead to this machine's loopback interface.
+    pub fn is_loopback(&self) -> bool {
+        let local = ["127.", "localhost:", "[::1]"];
+        self.addresses.iter().all(|it| local.iter().any(|start| it.starts_with(start)))
+    }
+
     /// Whether each address of `other` is one of these, with the same scheme.
     pub fn includes(&self, other: &Self) -> bool {
         self.is_https == other.is_https

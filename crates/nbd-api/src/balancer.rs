@@ -9,7 +9,8 @@ pub struct Balancer {
     /// The load balancer's name.
     #[schema(example = "lb-1")]
     pub name: String,
-    /// The address on which it listens for NBD clients. Null if it runs an earlier release.
+    /// The address on which it listens for NBD clients. If it listens on all interfaces, this is
+    /// the address of its machine, as far as that is known. Null if it runs an earlier release.
     pub address: Option<String>,
     /// Whether it accepts clients.
     pub state: BalancerState,
@@ -27,4 +28,13 @@ pub enum BalancerState {
     Silent,
     /// It was stopped on purpose. It is listed only if it was the last one.
     Stopped,
+}
+
+/// Where clients attach volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterAddresses {
+    /// The load balancers that run, as `HOST:PORT`.
+    pub nbd: Vec<String>,
+    /// Whether at least one of them refuses clients without TLS.
+    pub requires_tls: bool,
 }

@@ -53,7 +53,7 @@ pub mod tls;
 pub mod upgrade;
 pub mod volume;
 
-pub use balancer::{Balancer, BalancerState};
+pub use balancer::{Balancer, BalancerState, ClusterAddresses};
 pub use capacity::{Capacity, NodeCapacity};
 pub use certificate::{RenewCertificate, RenewedCertificate};
 pub use changes::{ChangedRange, Changes, RangeKind};

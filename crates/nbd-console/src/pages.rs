@@ -197,16 +197,28 @@ pub struct VolumePage {
     pub activity: Option<ClusterActivity>,
     /// Newest first.
     pub events: Vec<Event>,
-    /// The host and port at which clients attach.
+    /// Where clients attach: each `HOST:PORT`, separated by commas. `nbds://` in front means TLS.
     pub nbd: String,
 }
 
 impl VolumePage {
+    fn requires_tls(&self) -> bool {
+        self.nbd.starts_with("nbds://")
+    }
+
     /// The ways to attach the volume, each with its title.
     fn attach_lines(&self) -> [(&'static str, String); 3] {
         let (name, server) = (self.details.volume.name.as_str(), self.frame.server.as_deref());
-        let line = |command| Command::new(command, &[name]).option("--nbd", &self.nbd).line(server);
-        let uri = link::with("", &[("", name)]).replacen("?=", &format!("nbd://{}/", self.nbd), 1);
+        let all = self.nbd.trim_start_matches("nbds://");
+        let (scheme, query, tls) = match self.requires_tls() {
+            true => ("nbds", "?tls-certificates=DIR", "DIR"),
+            false => ("nbd", "", ""),
+        };
+        let line = |command| {
+            Command::new(command, &[name]).option("--nbd", all).option("--tls", tls).line(server)
+        };
+        let first = format!("{scheme}://{}/", all.split(',').next().unwrap_or_default());
+        let uri = link::with("", &[("", name)]).replacen("?=", &first, 1) + query;
         [
             ("NBD address", shell_word(&uri)),
             ("Block device", format!("sudo {}", line("attach"))),

@@ -105,6 +105,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(activity::list))
         .routes(routes!(activity::cluster))
         .routes(routes!(balancers::list))
+        .routes(routes!(balancers::addresses))
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::get, placement::update_node, placement::remove_node))
         .routes(routes!(nodes::diagnostics))

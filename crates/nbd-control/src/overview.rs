@@ -1,5 +1,6 @@
 //! Collects the status of shards and nodes, and converts it into API resources.
 
+mod addresses;
 mod balancers;
 mod capacity;
 mod give_up;

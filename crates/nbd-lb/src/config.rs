@@ -128,7 +128,7 @@ const SHUTDOWN_DEADLINE_MAX: Duration = Duration::from_secs(3600);
 const DRAIN_DEADLINE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The name of the machine, or of the container.
-fn host_name() -> String {
+pub(crate) fn host_name() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     if name.is_empty() { "nbd-lb".to_owned() } else { name }
 }

@@ -1,11 +1,12 @@
 //! Reports this load balancer to the nodes of shard 0, where the control API finds it.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use nbd_front::Finder;
 use nbd_map::StartContacts;
 use nbd_model::ShardId;
+use nbd_net::own_address;
 use nbd_rpc::limits::BALANCER_REPORT_INTERVAL;
 use nbd_rpc::v1::tls_reports_client::TlsReportsClient;
 use nbd_rpc::{Channels, KnownCluster, reason, v1};
@@ -15,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::config::Config;
+use crate::config::{Config, host_name};
 
 /// How long a stop waits for the last report. A frozen node must not delay a restart for long.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -23,6 +24,7 @@ const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct Reporter {
     /// The fields that never change.
     report: v1::BalancerTls,
+    nbd: SocketAddr,
     cluster: KnownCluster,
     live: LiveCluster,
     /// Those of the leader watches, so the reports need no connections of their own.
@@ -40,6 +42,7 @@ impl Reporter {
         let (name, address, instance) = (config.name.to_string(), nbd.to_string(), rand::random());
         Self {
             report: v1::BalancerTls { name, instance, address, ..Default::default() },
+            nbd,
             cluster: finder.id_search().cluster().clone(),
             live: config.live.clone(),
             channels: finder.links().channels().clone(),
@@ -66,10 +69,18 @@ impl Reporter {
     fn send(&self, is_stopping: bool) -> TaskSet<()> {
         let tls = self.cluster.security().status();
         let has_stale_contacts = self.contacts.are_stale();
-        let balancer =
-            Some(v1::BalancerTls { tls, is_stopping, has_stale_contacts, ..self.report.clone() });
+        let config = self.live.current();
+        let nodes = Vec::from_iter(config.nodes().iter().map(|it| it.addresses.nbd.host()));
+        let machine_address = machine_address(self.nbd, &nodes, &host_name()).unwrap_or_default();
+        let balancer = Some(v1::BalancerTls {
+            tls,
+            is_stopping,
+            has_stale_contacts,
+            machine_address,
+            ..self.report.clone()
+        });
         let request = v1::ReportTlsRequest { cluster: self.cluster.peer_label(), balancer };
-        let (config, mut calls) = (self.live.current(), TaskSet::new());
+        let mut calls = TaskSet::new();
         for node in config.replicas(ShardId(0)).iter().filter_map(|name| config.node(name)) {
             let address = node.addresses.grpc.to_string();
             let Ok(channel) = self.channels.to(None, &address) else { continue };
@@ -81,5 +92,42 @@ impl Reporter {
             });
         }
         calls
+    }
+}
+
+/// Where clients reach a load balancer that listens on all interfaces. `nodes` are their hosts.
+///
+/// If nodes have names, only one of those counts. The IP address of a container would not last, and
+/// no certificate has it.
+fn machine_address(listening: SocketAddr, nodes: &[&str], host_name: &str) -> Option<String> {
+    if !listening.ip().is_unspecified() {
+        return None;
+    }
+    let parse = |host: &&str| host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    let Some(addresses) = nodes.iter().map(parse).collect::<Option<Vec<_>>>() else {
+        let short = |name: &str| name.split('.').next().map(str::to_ascii_lowercase);
+        let mut own = nodes.iter().filter(|host| short(host) == short(host_name));
+        let host = own.next().filter(|first| own.all(|other| other == *first))?;
+        return Some(format!("{host}:{}", listening.port()));
+    };
+    let fits = |it: &IpAddr| !it.is_loopback() && (it.is_ipv4() || listening.is_ipv6());
+    let mut addresses = addresses.into_iter().filter(fits);
+    let of_node = addresses.clone().find(|it| own_address::is_own(*it));
+    let own =
+        of_node.or_else(|| addresses.find_map(own_address::towards).map(own_address::lasting));
+    Some(SocketAddr::new(own?, listening.port()).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_name_of_a_node_on_this_machine_counts() {
+        let address = |nodes: &[&str]| machine_address(([0; 4], 10809).into(), nodes, "B");
+        assert_eq!(address(&["a.example", "b.example", "b.example"]).unwrap(), "b.example:10809");
+        assert_eq!(address(&["b.east", "b.west"]), None);
+        assert_eq!(address(&["nbd-1-1", "127.0.0.1"]), None);
+        assert_eq!(address(&["127.0.0.1", "[::1]"]), None);
     }
 }

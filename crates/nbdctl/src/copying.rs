@@ -38,7 +38,8 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(25);
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CopyFlags {
     /// The NBD addresses of load balancers or replicas, separated by commas. With nbds://HOST or
-    /// --tls, the copy uses TLS. Default: `nbd` of the configuration file, else 127.0.0.1:10809.
+    /// --tls, the copy uses TLS. Default: `nbd` of the configuration file, else 127.0.0.1:10809,
+    /// else the load balancers that --server knows.
     #[arg(long = "nbd", env = "NBDCTL_NBD", value_name = "ADDR")]
     #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
     pub(crate) chosen_nbd: Option<Vec<NbdServer>>,
@@ -63,7 +64,7 @@ pub(crate) struct CopyFlags {
 impl CopyFlags {
     /// The list is never empty.
     pub(crate) fn servers(&self, api_flags: &ApiFlags) -> Result<Vec<NbdServer>, Failure> {
-        self.chosen_nbd.clone().map_or_else(|| NbdServer::configured(api_flags), Ok)
+        self.chosen_nbd.clone().map_or_else(|| NbdServer::for_copy(api_flags), Ok)
     }
 
     /// Finds the servers and their certificates.

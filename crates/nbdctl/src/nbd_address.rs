@@ -1,15 +1,17 @@
 //! Parses the address of an NBD server: `host`, `host:port`, or an `nbd://` or `nbds://` URI.
 
 use std::fmt;
+use std::net::TcpStream;
 use std::ops::Deref;
 
 use anyhow::Context as _;
+use nbd_api_client::Server;
 use nbd_copy::NbdServers;
 use nbd_copy::volume_ref::TLS_HINT;
 use nbd_service::HostPort;
 use nbd_tls::Tls;
 
-use crate::api::{ApiFlags, Settings};
+use crate::api::{ApiFlags, Client, Settings, requests};
 use crate::failure::Failure;
 use crate::user_dirs::libnbd_directory;
 
@@ -52,6 +54,25 @@ impl NbdServer {
             return Err(refuse(format!("the file names another server than {server}; set --nbd")));
         }
         Self::parse_list(&list).map_err(refuse)
+    }
+
+    /// Like [`Self::configured`]. If nothing listens at the default, a chosen control API names the
+    /// servers. A device must not get these, because it would keep them after they have changed.
+    pub(crate) fn for_copy(api_flags: &ApiFlags) -> Result<Vec<Self>, Failure> {
+        let (configured, settings) = (Self::configured(api_flags)?, Settings::load(api_flags)?);
+        if settings.nbd.is_some()
+            || !settings.is_explicit
+            || TcpStream::connect(Self::default().to_string()).is_ok()
+        {
+            return Ok(configured);
+        }
+        let is_local = settings.server.is_loopback();
+        // An earlier release lacks the route. The copy itself reports each other failure.
+        let reported = Client::new(settings).ask(&requests::addresses()).map(|it| it.nbd);
+        let mut reported = reported.unwrap_or_default();
+        // The loopback addresses of another machine could lead to another cluster here.
+        reported.retain(|it| is_local || it.parse::<Server>().is_ok_and(|it| !it.is_loopback()));
+        Ok(Self::parse_list(&reported.join(",")).unwrap_or(configured))
     }
 
     /// Parses addresses that commas separate.

@@ -1,8 +1,8 @@
 //! The cluster as a whole, its events and its long-running operations.
 
 use nbd_api::{
-    Activity, Balancer, Capacity, Cluster, ClusterActivity, ClusterHealth, ClusterSettings, Events,
-    Operation, Plan, Timestamp, TlsStatus, UpdateCluster, Upgrade,
+    Activity, Balancer, Capacity, Cluster, ClusterActivity, ClusterAddresses, ClusterHealth,
+    ClusterSettings, Events, Operation, Plan, Timestamp, TlsStatus, UpdateCluster, Upgrade,
 };
 
 use super::List;
@@ -23,6 +23,10 @@ pub fn cluster() -> Request<Cluster> {
 
 pub fn update_cluster(body: &UpdateCluster) -> Request<ClusterSettings> {
     Request::patch(Url::new("/cluster"), body)
+}
+
+pub fn addresses() -> Request<ClusterAddresses> {
+    Request::get(Url::new("/cluster/addresses"))
 }
 
 pub fn health() -> Request<ClusterHealth> {

@@ -1,12 +1,13 @@
-//! The handler for `/balancers`.
+//! The handlers for `/balancers` and `/cluster/addresses`.
 
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::State;
-use nbd_api::{Balancer, Page};
+use axum::extract::{Request, State};
+use nbd_api::{Balancer, ClusterAddresses, Page};
 use nbd_model::ShardId;
 
+use super::browser::{Origin, host_of};
 use super::input::Params;
 use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
@@ -25,10 +26,32 @@ pub(super) async fn list(
     params: Params,
 ) -> Result<Json<Page<Balancer>>, ErrorResponse> {
     params.none()?;
+    let items = survey(&api).await?.balancers();
+    Ok(Json(Page { items, next: None, missing_shards: Vec::new() }))
+}
+
+/// Show where clients attach
+///
+/// Returns the addresses of the load balancers that run. Each valid token or certificate may ask.
+#[utoipa::path(
+    get, path = "/cluster/addresses", tag = "cluster", operation_id = "getAddresses",
+    responses((status = 200, description = "The addresses.", body = ClusterAddresses))
+)]
+pub(super) async fn addresses(
+    State(api): State<Arc<Api>>,
+    params: Params,
+    request: Request,
+) -> Result<Json<ClusterAddresses>, ErrorResponse> {
+    params.none()?;
+    let host = Origin::of(&request).url().as_deref().and_then(host_of);
+    Ok(Json(survey(&api).await?.client_addresses(host.as_deref())))
+}
+
+async fn survey(api: &Api) -> Result<Overview, ErrorResponse> {
     let overview = Overview::of(&api.cluster, [ShardId(0)], api.list_deadline()).await;
     if overview.nodes.values().all(|node| node.answer.is_err()) {
         let detail = "the load balancers are unknown, because no node of shard 0 answers";
         return Err(ErrorResponse::unavailable(detail));
     }
-    Ok(Json(Page { items: overview.balancers(), next: None, missing_shards: Vec::new() }))
+    Ok(overview)
 }

@@ -36,6 +36,10 @@ impl Origin {
     }
 }
 
+pub(super) fn host_of(url: &str) -> Option<String> {
+    url.parse::<Uri>().ok()?.host().map(str::to_owned)
+}
+
 /// Whether a browser sent the request for a page of another origin.
 ///
 /// Requests without a body need no CORS preflight. Without tokens, any web page could therefore

@@ -253,7 +253,7 @@ fn node() -> Node {
 }
 
 fn balancer() -> Balancer {
-    let (name, address) = ("lb-1".to_owned(), Some("0.0.0.0:10809".to_owned()));
+    let (name, address) = ("lb-1".to_owned(), Some("10.0.0.1:10809".to_owned()));
     Balancer { name, address, state: BalancerState::Up, silent_seconds: 0 }
 }
 
@@ -620,6 +620,10 @@ pub(super) fn examples() -> Vec<Example> {
         example("listActivity").gets(&page(activity())),
         example("getClusterActivity").gets(&cluster_activity()),
         example("listBalancers").gets(&page(balancer())),
+        example("getAddresses").gets(&ClusterAddresses {
+            nbd: Vec::from_iter(balancer().address),
+            requires_tls: true,
+        }),
         example("listNodes").gets(&page(node())),
         nodes("getNode").gets(&node()),
         nodes("cordonNode").gets(&Node { cordoned: true, ..node() }),

@@ -42,6 +42,9 @@ const RESTRICTED_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"insufficie
 /// the responses are of no use to a malicious web page.
 const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
 
+/// The only guarded path that the certificate of a mere client opens.
+const ADDRESSES_PATH: &str = "/api/v1/cluster/addresses";
+
 /// The access class of a path. Unlisted paths are guarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PathClass {
@@ -142,7 +145,11 @@ pub(crate) async fn guard(
     }
 
     let who = match class {
-        PathClass::Guarded => api.authenticate(&request),
+        PathClass::Guarded => api.authenticate(&request).or_else(|refusal| {
+            let known = certificate(&request).filter(|it| it.role != nbd_tls::Role::None);
+            let is_open = request.uri().path() == ADDRESSES_PATH;
+            known.filter(|_| is_open).map(|it| Some(holder(it))).ok_or(refusal)
+        }),
         PathClass::Renewal => Ok(certificate(&request).map(holder)),
         PathClass::Probe | PathClass::Reference => Ok(None),
     };

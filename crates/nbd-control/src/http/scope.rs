@@ -52,6 +52,7 @@ impl RouteRule {
             | "/deleted-volumes"
             | "/deleted-volumes/{id}"
             | "/deleted-volumes/{id}/undelete"
+            | "/cluster/addresses"
             | "/events"
             | "/snapshots"
             | "/snapshots/{id}"

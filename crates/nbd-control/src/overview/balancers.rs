@@ -38,7 +38,7 @@ fn list(reported: Vec<KnownBalancer>) -> Vec<Balancer> {
     listed.sort_by_key(|it| (&it.name, &it.address));
     let view = |it: &KnownBalancer| Balancer {
         name: it.name.clone(),
-        address: Some(it.address.clone()).filter(|address| !address.is_empty()),
+        address: [&it.machine_address, &it.address].into_iter().find(|it| !it.is_empty()).cloned(),
         state: state(it),
         silent_seconds: it.silent_ms / 1000,
     };
@@ -50,6 +50,10 @@ fn merge(reported: Vec<KnownBalancer>) -> Vec<KnownBalancer> {
     let mut processes = BTreeMap::new();
     for report in reported {
         let process = processes.entry(report.instance).or_insert_with(|| report.clone());
+        // A node of an earlier release drops the fields that it does not know.
+        if process.version.is_empty() {
+            (process.version, process.machine_address) = (report.version, report.machine_address);
+        }
         process.is_stopping |= report.is_stopping;
         process.silent_ms = process.silent_ms.min(report.silent_ms);
         process.known_ms = process.known_ms.max(report.known_ms);

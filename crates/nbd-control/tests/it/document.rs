@@ -15,6 +15,7 @@ const OPERATIONS: &[&str] = &[
     "GET /api/v1/cluster",
     "PATCH /api/v1/cluster",
     "GET /api/v1/cluster/activity",
+    "GET /api/v1/cluster/addresses",
     "GET /api/v1/cluster/capacity",
     "GET /api/v1/cluster/health",
     "GET /api/v1/cluster/history",

@@ -1,11 +1,8 @@
 //! Fetches the content of the pages that show the cluster.
 
-use std::net::SocketAddr;
-
-use axum::http::Uri;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
-use nbd_api::{BalancerState, NodeState, Page, ProblemType, Session, Shard, Snapshot};
+use nbd_api::{ClusterAddresses, NodeState, Page, ProblemType, Session, Shard, Snapshot};
 use nbd_console::history_pages::EVENT_ROWS;
 use nbd_console::pages::{
     ClientsPage, DETAILED_SHARDS_MAX, NodesPage, OperationsPage, ShardsPage, StartPage, VolumePage,
@@ -13,10 +10,12 @@ use nbd_console::pages::{
 };
 use nbd_console::{Frame, PAGE_ROWS, link};
 use nbd_model::limits::SNAPSHOTS_PER_VOLUME_MAX;
+use nbd_tls::Mode;
 
 use super::common::{Answer, html, survey, with_health};
 use super::history_pages::latest_events;
 use super::values::params;
+use crate::http::browser::host_of;
 use crate::http::input::{Params, Segments};
 use crate::http::problem::status_and_title;
 use crate::http::{
@@ -109,7 +108,7 @@ pub(super) async fn volume(
     let frame = with_health(frame, &api, &overview);
     let has_snapshots = details.snapshots.count > 0;
     Ok(html(&VolumePage {
-        nbd: nbd_address(&api, &overview, &frame),
+        nbd: nbd_addresses(&api, &overview, &frame),
         events,
         frame,
         details,
@@ -120,20 +119,15 @@ pub(super) async fn volume(
     }))
 }
 
-/// Where clients attach: at a load balancer that runs, or else at a node.
-fn nbd_address(api: &Scope, overview: &Overview, frame: &Frame) -> String {
-    let running = overview.balancers().into_iter().filter(|it| it.state == BalancerState::Up);
-    let Some(address) = running.filter_map(|balancer| balancer.address).next() else {
-        let config = api.cluster.config();
-        return config.nodes().first().map(|it| it.addresses.nbd.to_string()).unwrap_or_default();
-    };
-    // A load balancer that listens everywhere usually runs beside the control API.
-    let everywhere = address.parse::<SocketAddr>().ok().filter(|it| it.ip().is_unspecified());
-    let server = frame.server.as_deref().and_then(|url| url.parse::<Uri>().ok());
-    match everywhere.zip(server.as_ref().and_then(Uri::host)) {
-        Some((address, host)) => format!("{host}:{}", address.port()),
-        None => address,
+/// Where clients attach: at the load balancers that run, or else at a node.
+fn nbd_addresses(api: &Scope, overview: &Overview, frame: &Frame) -> String {
+    let host = frame.server.as_deref().and_then(host_of);
+    let ClusterAddresses { mut nbd, mut requires_tls } = overview.client_addresses(host.as_deref());
+    if let Some(node) = api.cluster.config().nodes().first().filter(|_| nbd.is_empty()) {
+        nbd.push(node.addresses.nbd.to_string());
+        requires_tls = api.tls.as_ref().is_some_and(|tls| tls.policy().clients == Mode::Require);
     }
+    format!("{}{}", if requires_tls { "nbds://" } else { "" }, nbd.join(","))
 }
 
 pub(super) async fn clients(

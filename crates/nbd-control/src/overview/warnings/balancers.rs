@@ -1,13 +1,36 @@
-//! Load balancers that have fallen silent, and the loss of the last one.
+//! Load balancers that have fallen silent or lack a certificate, and the loss of the last one.
 
+use nbd_api::command::Command;
 use nbd_api::{Balancer, BalancerState, HealthWarning};
 
 use super::{Overview, duration, warning};
+use crate::overview::addresses::Listener;
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     let balancers = overview.balancers();
     let silent = balancers.iter().filter(|it| it.state == BalancerState::Silent).map(silent);
-    none_left(&balancers).into_iter().chain(silent).collect()
+    none_left(&balancers).into_iter().chain(silent).chain(uncertified(overview)).collect()
+}
+
+/// A certificate with only a shared name is no mistake, because clients then use that name.
+fn uncertified(overview: &Overview) -> Vec<HealthWarning> {
+    let all = Vec::from_iter(overview.listeners());
+    let check = |listener: &Listener<'_>| {
+        let tls = listener.tls.filter(|tls| tls.clients_policy != "off")?;
+        let host = listener.host().filter(|host| listener.lacks(host))?;
+        let has_other = all.iter().filter_map(Listener::host).any(|other| !listener.lacks(other));
+        let has_wildcard = tls.hosts.iter().any(|it| it.starts_with('*'));
+        if !has_other && (has_wildcard || listener.certified_host().is_some()) {
+            return None;
+        }
+        let name = &listener.name;
+        let message =
+            format!("the certificate of the load balancer {name} lacks its address {host}");
+        let renew = Command::new("ca renew", &[nbd_ca::BALANCER]).option("--host", host).line(None);
+        let advice = format!("run `{renew}`, and copy the directory to that machine");
+        Some(warning("certificate_lacks_address", None, message, advice))
+    };
+    all.iter().filter_map(check).collect()
 }
 
 fn none_left(balancers: &[Balancer]) -> Option<HealthWarning> {

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use nbd_ca::{Mode, Policy, Role, Validity};
-use nbd_testkit::{ServerProcess, wait_for};
+use nbd_testkit::{ServerProcess, free_port, require_tools, wait_for};
 use serde_json::Value;
 
-use crate::tls::https::{NODE, cluster, flag, nbdctl_with, strict_ca, url};
+use crate::tls::https::{NODE, answer, cluster, curl, flag, nbdctl_with, strict_ca, url};
 
 /// Waits until the warnings of this kind are exactly one for each text, which it contains.
 fn wait_warnings(control: &ServerProcess, admin: &Path, kind: &str, texts: &[&str]) {
@@ -57,4 +57,44 @@ fn a_renewal_that_would_fail_is_named_long_before_it_is_due() {
     signer.start();
     wait_warnings(&control, &admin, "renewal_fails", &[]);
     assert_eq!(ca.authority().list().unwrap(), certificates);
+}
+
+#[test]
+fn clients_learn_all_addresses_and_health_names_one_without_a_certificate() {
+    require_tools!["curl"];
+    let ca = strict_ca();
+    let (cluster, admin) = (cluster(&ca), ca.issue(Role::Admin, "ops", Validity::default()));
+    let (tls, address) = (flag("tls", &ca.balancer()), format!("127.0.0.4:{}", free_port()));
+    let first = cluster.balancer_with(&[&tls]);
+    let mut added = cluster.prepare_balancer(&[&tls, "--name=added"]);
+    added.set_argument(&format!("--nbd={address}"));
+    added.start();
+    let control = cluster.control_with(&[&flag("tls", &ca.control())]);
+    let run = |line: &str| nbdctl_with(&control, &admin).args(line.split(' ')).output().unwrap();
+    let kind = "certificate_lacks_address";
+    wait_warnings(&control, &admin, kind, &["added lacks its address 127.0.0.4"]);
+    assert!(run("volume create db --size=1MiB").status.success());
+    let export = format!("export db - --nbd={address}");
+    let error = String::from_utf8(run(&export).stderr).unwrap();
+    assert!(error.contains("it lacks 127.0.0.4, and has localhost, 127.0.0.1"), "{error}");
+
+    ca.authority().add_machine(&["127.0.0.4".to_owned()]).unwrap();
+    wait_warnings(&control, &admin, kind, &[]);
+    assert!(run(&export).status.success());
+
+    let (client, first) = (ca.client("web"), format!("127.0.0.1:{}", first.nbd_address().1));
+    let get = |dir: &Path, path| answer(curl(dir).arg(url(&control, path)));
+    let expected = format!(r#"{{"nbd":["{first}","{address}"],"requires_tls":true}}"#);
+    wait_for("both addresses", || {
+        let (_, body) = get(&client, "/api/v1/cluster/addresses");
+        (body == expected).then_some(()).ok_or(body)
+    });
+    assert_eq!(get(&client, "/api/v1/volumes").0, 403);
+    assert_eq!(get(&ca.balancer(), "/api/v1/cluster/addresses").0, 403, "curl has no key there");
+    let uri = format!("nbds://{first}/db?tls-certificates=DIR");
+    wait_for("the commands of the console", || {
+        let (_, page) = get(&admin, "/console/volume?name=db");
+        let parts = [&uri, &format!("{first},{address}"), "--tls DIR"];
+        parts.iter().all(|part| page.contains(part)).then_some(()).ok_or(page)
+    });
 }
