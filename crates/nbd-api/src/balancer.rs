@@ -16,6 +16,9 @@ pub struct Balancer {
     pub state: BalancerState,
     /// Seconds since its last report.
     pub silent_seconds: u64,
+    /// Software version, as that of a node. Absent while all nodes of shard 0 run version 0.1.0.
+    #[serde(default)]
+    pub version: Option<String>,
 }
 
 /// Whether a load balancer accepts clients.

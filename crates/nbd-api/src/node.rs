@@ -27,7 +27,7 @@ pub struct Node {
     pub reason: Option<String>,
     /// A cordoned node leads a shard only if no other node can, and gets no new replicas.
     pub cordoned: bool,
-    /// Software version. Absent if the node is down.
+    /// Software version, with `+COMMIT` if the program knows it. Absent if the node is down.
     pub version: Option<String>,
     /// Start time of the process. Absent if the node is down.
     pub started: Option<Timestamp>,

@@ -40,8 +40,9 @@ impl Reporter {
         contacts: StartContacts,
     ) -> Self {
         let (name, address, instance) = (config.name.to_string(), nbd.to_string(), rand::random());
+        let version = nbd_service::version::as_word();
         Self {
-            report: v1::BalancerTls { name, instance, address, ..Default::default() },
+            report: v1::BalancerTls { name, instance, address, version, ..Default::default() },
             nbd,
             cluster: finder.id_search().cluster().clone(),
             live: config.live.clone(),

@@ -586,7 +586,7 @@ impl Control for ControlService {
         };
         Ok(Response::new(v1::GetNodeReply {
             node: parts.identity.node.to_string(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: nbd_service::version::as_word(),
             started_ms: parts.started_ms,
             facts: Some(parts.diagnostics.facts()),
             disk_bytes,

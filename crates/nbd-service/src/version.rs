@@ -17,3 +17,9 @@ pub fn set(version: &'static str) {
 pub fn get() -> &'static str {
     VERSION.get().copied().unwrap_or(env!("CARGO_PKG_VERSION"))
 }
+
+/// The same as one word, such as `0.2.0+a80df317`. Semantic versioning allows this suffix.
+#[must_use]
+pub fn as_word() -> String {
+    get().replace(" (", "+").replace(')', "")
+}

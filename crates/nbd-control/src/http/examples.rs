@@ -254,7 +254,7 @@ fn node() -> Node {
 
 fn balancer() -> Balancer {
     let (name, address) = ("lb-1".to_owned(), Some("10.0.0.1:10809".to_owned()));
-    Balancer { name, address, state: BalancerState::Up, silent_seconds: 0 }
+    Balancer { name, address, state: BalancerState::Up, silent_seconds: 0, version: node().version }
 }
 
 fn recent() -> Option<RecentIo> {

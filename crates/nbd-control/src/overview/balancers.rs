@@ -41,6 +41,7 @@ fn list(reported: Vec<KnownBalancer>) -> Vec<Balancer> {
         address: [&it.machine_address, &it.address].into_iter().find(|it| !it.is_empty()).cloned(),
         state: state(it),
         silent_seconds: it.silent_ms / 1000,
+        version: Some(it.version.clone()).filter(|version| !version.is_empty()),
     };
     listed.into_iter().map(view).collect()
 }

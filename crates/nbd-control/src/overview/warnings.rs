@@ -15,6 +15,7 @@ mod links;
 mod placement;
 mod projects;
 mod schedules;
+mod versions;
 mod zones;
 
 use nbd_api::HealthWarning;
@@ -43,6 +44,7 @@ impl Overview {
         warnings.extend(configuration::stale_contacts(self));
         warnings.extend(configuration::warnings(self));
         warnings.extend(clocks::warnings(self));
+        warnings.extend(versions::mixed(self));
         warnings.extend(level::pending(self));
         warnings
     }

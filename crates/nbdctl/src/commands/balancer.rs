@@ -33,7 +33,7 @@ on purpose leaves it at once. The last one always stays.";
 pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let Command::List = args.command;
     let mut context = CommandContext::new(api_flags)?;
-    let columns = ["NAME", "STATE", "ADDRESS", "LAST-REPORT"].map(Column::left).into();
+    let columns = ["NAME", "STATE", "ADDRESS", "LAST-REPORT", "VERSION"].map(Column::left).into();
     context.list(&requests::balancers(), ListScope::Unpaged, columns, |_, it: &Balancer| {
         let state = match it.state {
             BalancerState::Up => Cell::new("up", Style::Good),
@@ -41,6 +41,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             BalancerState::Stopped => Cell::new("stopped", Style::Warn),
         };
         let age = human::seconds(it.silent_seconds).into();
-        vec![human::name(&it.name).into(), state, optional(it.address.as_deref()), age]
+        let [address, version] = [&it.address, &it.version].map(|it| optional(it.as_deref()));
+        vec![human::name(&it.name).into(), state, address, age, version]
     })
 }
