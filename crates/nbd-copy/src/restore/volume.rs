@@ -268,11 +268,16 @@ impl Restore<'_> {
         let volume = self.unchanged(planned).await?.volume;
         check_replaceable(saved, &volume)?;
         let was_whole = volume.fill.is_none();
-        let name = match was_whole {
+        // An import keeps no snapshot, so the volume has the last copy of what it has not reached.
+        let is_last_copy = volume
+            .fill
+            .as_ref()
+            .is_none_or(|fill| fill.kind == FillKind::Import && fill.snapshot.is_none());
+        let name = match is_last_copy {
             true => name_for_previous(),
             false => unique_name(TEMPORARY),
         };
-        let keeps_previous = was_whole && !self.options.discard_current;
+        let keeps_previous = is_last_copy && !self.options.discard_current;
         let begin = BeginFill::new(FillKind::Restore, &writer::new_id(), &saved.image_id());
         let begin = BeginFill { keep_as: Some(name.clone()), ..begin };
         let writer = match cluster.fill(&volume, begin, Rival::Yield).await {
@@ -307,7 +312,8 @@ impl Restore<'_> {
         };
         refill.tidy(keeps_previous && is_changed).await;
         self.summarize(saved, started_at);
-        Ok(Applied::Restored(kept.filter(|_| is_changed).map(|snapshot| snapshot.name)))
+        let saved_as = if keeps_previous { Some(name) } else { kept.map(|snapshot| snapshot.name) };
+        Ok(Applied::Restored(saved_as.filter(|_| is_changed)))
     }
 
     /// Gives the volume the saved data and settings, and ends its fill. Returns whether the data

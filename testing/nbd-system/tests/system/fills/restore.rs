@@ -69,6 +69,19 @@ fn a_replaced_content_stays_in_a_snapshot_unless_it_is_discarded() {
 }
 
 #[test]
+fn a_restore_keeps_what_an_interrupted_import_has_left() {
+    let site = start(16);
+    let (_, backup) = site.back_up();
+    site.scribble(3..5, 2);
+    let newer = site.read("ro");
+    site.wait_idle();
+    fs::write(site.cluster.directory().join("image"), [1; 512]).unwrap();
+    site.pause_after_fill(site.command("import image db --overwrite")).kill();
+    let report = site.report("restore r --overwrite");
+    assert!(site.read("ro") == backup && site.saved(&report) == newer);
+}
+
+#[test]
 fn a_damaged_backup_leaves_the_volume_as_it_was() {
     let site = start(512);
     site.back_up();
