@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use nbd_api::command::Command;
-use nbd_api::{BeginFill, EndFill, Fill, FillKind, ProblemType, Snapshot, Volume};
+use nbd_api::{BeginFill, EndFill, Fill, FillKind, ProblemType, Snapshot, UpdateVolume, Volume};
 use nbd_api_client::{Reply, requests};
 use nbd_proto::limits::STRING_BYTES_MAX;
 
@@ -218,6 +218,18 @@ impl Writer<'_> {
             Err(unknown) => unknown.kind() != NotFound,
         };
         if is_closed { stays_unfinished(failure, &self.volume.name) } else { failure }
+    }
+
+    /// Removes the description of an abandoned restore or copy, whose data this writer has
+    /// replaced. Backups and mirrors would otherwise refuse the volume for good.
+    pub(super) async fn clear_unfinished_description(&self) -> Result<(), Failure> {
+        if says_unfinished(&self.volume.description) {
+            self.confirm().await?;
+            let update =
+                UpdateVolume { description: Some(String::new()), ..UpdateVolume::default() };
+            self.cluster.update(&self.volume.name, update).await?;
+        }
+        Ok(())
     }
 
     /// Opens the volume to clients. With `snapshot`, the volume gets that content in the same step.

@@ -147,6 +147,7 @@ impl<'a> Target<'a> {
                 remote.confirm().await?;
             }
             if let Some(writer) = &self.writer {
+                writer.clear_unfinished_description().await?;
                 writer.end_fill(None).await?;
             }
             anyhow::Ok(value)

@@ -115,6 +115,7 @@ impl Round<'_> {
         let of_standby = ChangeList::new(standby, &current, standby_base);
         changes::copy(of_source, of_standby, &self.writer.endpoint, self.temporary).await?;
 
+        self.writer.clear_unfinished_description().await?;
         let time = self.close(&snapshot, has_fill).await?;
         standby.delete(at_standby.iter().filter(is_needed).collect()).await;
         source.label(&[(LAST_MIRROR_LABEL, Some(&time.to_string()))]).await?;

@@ -64,6 +64,26 @@ fn a_released_copy_is_backed_up() {
 }
 
 #[test]
+fn an_abandoned_restore_is_backed_up_after_an_import_or_a_mirror() {
+    let (site, other) = (start(16), start(16));
+    site.run("backup r db", 0, "");
+    fs::write(site.cluster.directory().join("image"), [1; 512]).unwrap();
+    for is_mirrored in [false, true] {
+        site.wait_idle();
+        site.api.delete_volume("db");
+        site.pause_after_fill(site.command("restore r db")).kill();
+        if is_mirrored {
+            other.round(&site, &["--overwrite"]);
+            site.promote();
+        } else {
+            site.run("import image db --overwrite", 0, "");
+        }
+        assert_eq!(site.api.get("/volumes/db")["description"], "");
+        assert_eq!(site.report("backup r db")["volume"], "db");
+    }
+}
+
+#[test]
 fn a_release_accepts_the_content_and_ends_the_copy() {
     let site = start(16);
     fs::write(site.cluster.directory().join("image"), [1; 512]).unwrap();
