@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use nbd_api::{
     BeginFill, FillKind, LAST_MIRROR_LABEL, Labels, STANDBY_OF_LABEL, Snapshot, Timestamp, Volume,
 };
+use nbd_model::snapshot::KEEP_LABEL;
 
 use super::changes::{self, ChangeList};
 use super::pair::{Mirror, OVERWRITE_HINT, Pair, RoundError, check_source};
@@ -47,6 +48,7 @@ struct Round<'a> {
 
 pub(super) async fn run(mirror: &Mirror<'_>) -> Result<Report, RoundError> {
     let pair = &mirror.pair().await?;
+    keep_foreign_round(pair).await?;
     let (standby, id, mut temporary) = (&pair.standby, writer::new_id(), Vec::new());
     let keep_as = &format!("before-mirror-{:.3}", Timestamp::now());
     let result = match writer::attach(standby, &id, &pair.identity, keep_as).await {
@@ -63,6 +65,24 @@ pub(super) async fn run(mirror: &Mirror<'_>) -> Result<Report, RoundError> {
     // This round may have set labels after the promotion. They only mislead, so a failure is fine.
     let _ = mirror.to.update(mirror.name, remove_labels()).await;
     Err(RoundError::Refused(mirror.conflict("was promoted or replaced, so the mirror ends")))
+}
+
+/// Keeps the last complete round of a standby that gets another source. The snapshot of its present
+/// content is no substitute, because that can mix two rounds.
+async fn keep_foreign_round(pair: &Pair<'_>) -> Result<(), Failure> {
+    let Pair { standby, identity, .. } = pair;
+    if source_of(&standby.volume).is_none_or(|source| source == identity.as_str()) {
+        return Ok(());
+    }
+    let snapshots = standby.snapshots().await?;
+    if let Some(round) = last_round(&standby.volume, &snapshots) {
+        let labels = [(KEEP_LABEL.to_owned(), Some("true".to_owned()))];
+        standby.cluster.label_snapshot(round, labels.into()).await?;
+        let export = human::name(&round.export);
+        let warning = format!("the snapshot {export} keeps the last round of the previous source");
+        standby.cluster.progress.warn(&warning);
+    }
+    Ok(())
 }
 
 impl Round<'_> {

@@ -117,6 +117,19 @@ fn a_purge_spares_the_round_that_a_promotion_needs() {
 }
 
 #[test]
+fn the_last_round_of_a_deleted_source_outlasts_its_namesake() {
+    let (a, b) = mirrored();
+    let (complete, round) = (a.read("ro"), b.snapshots().pop().unwrap());
+    a.write(&[0], 2);
+    b.gate.pause(&mut a.mirror(&b, &[]), TAKE_SNAPSHOT, 1).unwrap().kill();
+    a.api.delete_volume("db");
+    a.api.create_volume("db", 16 * CHUNK);
+    a.round(&b, &["--overwrite"]);
+    a.round(&b, &[]);
+    assert!(b.read(round["name"].as_str().unwrap()) == complete);
+}
+
+#[test]
 fn a_standby_of_an_earlier_release_gets_a_fill_in_an_incremental_round() {
     let (a, b) = mirrored_with(false);
     let complete = b.read("ro");
