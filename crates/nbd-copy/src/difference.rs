@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 
 use super::endpoint::Endpoint;
 use super::engine::{CopyState, Piece, Planner};
+use super::remote::if_readable;
 use super::verify::nonzero_ranges;
 
 /// Byte ranges in ascending order, of which none touches another.
@@ -172,7 +173,9 @@ impl Comparison {
         let wanted = self.source.read(offset, copy_state.buffer(piece.len)).await?;
         let mut present = copy_state.buffer(self.within_target(piece));
         if !present.is_empty() {
-            present = copy_state.target.read(offset, present).await?;
+            // An unreadable piece differs in every byte.
+            present = if_readable(copy_state.target.read(offset, present).await)?
+                .unwrap_or_else(|| wanted.iter().map(|byte| !byte).collect());
         }
         present.resize(wanted.len(), 0);
         let parts = differing_chunks(offset, &wanted, &present);

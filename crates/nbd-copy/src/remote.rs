@@ -567,6 +567,15 @@ impl Remote {
     }
 }
 
+/// Turns a read error of an NBD server into `None`. A block without an intact copy causes one.
+pub(super) fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
+    let code = |error: &anyhow::Error| error.downcast_ref::<Error>().and_then(Error::nbd_error);
+    match read {
+        Err(error) if code(&error) == Some(NbdError::Io) => Ok(None),
+        read => read.map(Some),
+    }
+}
+
 fn options(config: &RemoteConfig) -> Options {
     if matches!(config.address, Location::Qemu(_)) {
         let (stall_timeout, connect_timeout) = (QEMU_TIMEOUT, QEMU_TIMEOUT);

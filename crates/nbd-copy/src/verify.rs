@@ -11,6 +11,7 @@ use super::endpoint::Endpoint;
 use super::engine::{Checksum, CopyState, PIECE, Piece, Planner, lock};
 use super::journal::Sample;
 use super::progress::Progress;
+use super::remote::if_readable;
 use crate::human;
 
 /// The expected content of a range of the target.
@@ -192,8 +193,8 @@ pub(super) async fn is_zero(target: &Endpoint, at: u64, end: u64) -> Result<bool
     Ok(nonzero_ranges(target, range).await?.is_empty())
 }
 
-/// Returns the `(offset, length)` of each part of `range` with nonzero data. A part has at most
-/// [`PIECE`] bytes.
+/// Returns the `(offset, length)` of each part of `range` with nonzero or unreadable data. A part
+/// has at most [`PIECE`] bytes.
 pub(super) async fn nonzero_ranges(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64)>> {
     let (mut at, end) = (range.offset, range.offset + range.len);
     let (mut found, mut buffer) = (Vec::new(), Vec::new());
@@ -202,11 +203,12 @@ pub(super) async fn nonzero_ranges(target: &Endpoint, range: Piece) -> Result<Ve
             let region_end = at + region.len;
             while !region.zero && at < region_end {
                 content::resize(&mut buffer, usize::try_from((region_end - at).min(PIECE))?);
-                buffer = target.read(at, buffer).await?;
                 let len = buffer.len() as u64;
-                if !content::is_zero(&buffer) {
+                let data = if_readable(target.read(at, buffer).await)?;
+                if !data.as_deref().is_some_and(content::is_zero) {
                     found.push((at, len));
                 }
+                buffer = data.unwrap_or_default();
                 at += len;
             }
             at = region_end;

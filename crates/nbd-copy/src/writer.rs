@@ -13,7 +13,7 @@ use crate::endpoint::Endpoint;
 use crate::failure::Failure;
 use crate::failure::FailureKind::Conflict;
 use crate::managed::{ManagedCluster, export_name};
-use crate::remote::{Remote, RemoteConfig};
+use crate::remote::{Remote, RemoteConfig, if_readable};
 use crate::{human, standby};
 
 /// Precedes the writer ID in the field `holder` of a volume.
@@ -54,7 +54,7 @@ impl<'a> Writer<'a> {
     /// Proves that the volume has had no rollback and no other writer since the attach.
     pub(super) async fn confirm(&self) -> Result<VolumeDetails, Failure> {
         // The read also resumes a lost connection.
-        self.endpoint.read(0, vec![0; 512]).await?;
+        if_readable(self.endpoint.read(0, vec![0; 512]).await)?;
         let details = self.cluster.same_branch(&self.volume).await?;
         if details.holder == Some(holder(&self.id)) {
             return Ok(details);

@@ -18,8 +18,9 @@ use crate::engine::{CopyState, Planner};
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, NotAllowed, Other};
 use crate::managed::DETACH_INTERVAL;
+use crate::remote::if_readable;
 use crate::writer::Writer;
-use crate::{human, standby, verify};
+use crate::{human, manifest, standby, verify};
 
 /// Begins the name of the snapshot that a resumed restore takes only to list changes.
 pub(super) const TEMPORARY: &str = "restore-unfinished";
@@ -73,7 +74,7 @@ impl<'a> Refill<'a> {
         {
             cluster.discard(&left, false).await;
         }
-        if let (Some(base), Image::Backup(image)) = (self.base().await?, &self.saved.image) {
+        if let (Some(base), Image::Backup(image)) = (self.intact_base().await?, &self.saved.image) {
             let changes = cluster.all_changes(&self.present, Some(&base.snapshot)).await?;
             let is_exact = base.differences.is_empty() && base.snapshot.size == size;
             if is_exact && may_roll_back && (!changes.is_empty() || self.present.size != size) {
@@ -121,6 +122,18 @@ impl<'a> Refill<'a> {
         let now = self.restore.cluster.snapshots(&self.saved.name).await?;
         self.others.retain(|known| now.iter().any(|snapshot| snapshot.id == known.id));
         Ok(())
+    }
+
+    /// With `--verify`, rejects a base that has damaged blocks. The volume may share them.
+    async fn intact_base(&self) -> Result<Option<Base>, Failure> {
+        let Restore { cluster, progress, .. } = *self.restore;
+        let Some(base) = self.base().await? else { return Ok(None) };
+        if !cluster.options.verify {
+            return Ok(Some(base));
+        }
+        let content = cluster.attach_snapshot(&base.snapshot).await?;
+        let checksum = if_readable(manifest::checksum(&content, progress).await)?;
+        Ok(checksum.is_some().then_some(base))
     }
 
     /// A snapshot of the volume whose differences from the backup are known.

@@ -24,6 +24,7 @@ use crate::human;
 use crate::manifest::{self, MANIFEST_FILE, UNFINISHED_FILE};
 use crate::outcome::FailedVolumes;
 use crate::progress::Progress;
+use crate::remote::if_readable;
 use crate::verify;
 
 /// A volume as the restore will leave it.
@@ -98,10 +99,11 @@ impl SavedVolume {
         Ok(match &self.image {
             _ if content.size() != self.size => false,
             Image::File { checksum, .. } => {
-                manifest::checksum(content, progress).await? == *checksum
+                if_readable(manifest::checksum(content, progress).await)?.as_ref() == Some(checksum)
             }
             Image::Backup(image) => {
-                verify::is_equal(&Endpoint::Backup(Arc::clone(image)), content, progress).await?
+                let backup = Endpoint::Backup(Arc::clone(image));
+                if_readable(verify::is_equal(&backup, content, progress).await)? == Some(true)
             }
         })
     }

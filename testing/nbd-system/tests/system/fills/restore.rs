@@ -1,6 +1,7 @@
 //! `nbdctl restore`, above all with `--overwrite`.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use nbd_testkit::{Cluster, tools};
@@ -98,6 +99,29 @@ fn a_damaged_backup_leaves_the_volume_as_it_was() {
         site.run(&format!("restore r {flags}"), 1, "has the content from before the restore");
         assert!(site.read("ro") == newer, "{flags}");
         assert_eq!(site.api.get("/volumes/db")["description"], "newer");
+    }
+}
+
+#[test]
+fn a_restore_replaces_blocks_that_have_no_intact_copy() {
+    for line in ["restore r --overwrite --verify", "restore images --overwrite"] {
+        let mut site = start(16);
+        let (_, backup) = site.back_up();
+        site.run("backup images", 0, "");
+        site.wait_idle();
+        // After a clean stop, only the data file has the block.
+        assert!(site.cluster.node_mut().terminate().success());
+        let path = site.cluster.node().data_directory().join("data");
+        let stored = fs::read(&path).unwrap();
+        let block = stored.chunks(4096).position(|it| *it == backup[..4096]).unwrap();
+        let file = fs::File::options().write(true).open(&path).unwrap();
+        file.write_all_at(&[!backup[0]], block as u64 * 4096).unwrap();
+        site.cluster.node_mut().start();
+        site.cluster.wait_until_serving();
+        site.run("export db copy", 1, "input/output error");
+        site.wait_idle();
+        site.run(line, 0, "restored 1 volume");
+        assert!(site.read("ro") == backup, "{line}");
     }
 }
 
