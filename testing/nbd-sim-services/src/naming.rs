@@ -1,4 +1,6 @@
 //! A user who renames, deletes and undeletes two volumes, which compete for a few names.
+//!
+//! The second volume is a standby, so that a fill meets these steps and all faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +21,9 @@ use crate::residents::Place;
 /// All names of this user begin like this.
 pub(crate) const PREFIX: &str = "renamed";
 
+/// The mark of the volume that becomes a standby.
+const STANDBY_MARK: u8 = 2;
+
 const SIZE: u64 = 4096;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -27,6 +32,8 @@ struct Wanderer {
     id: String,
     /// The byte that fills it, unless its write has failed.
     mark: Option<u8>,
+    /// The fill that the cluster has confirmed.
+    fill: Option<Value>,
 }
 
 pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Result<()> {
@@ -82,8 +89,20 @@ async fn create(
     let id = reply.body["id"].as_str().with_context(|| format!("{name}: {reply:?}"))?.to_owned();
     let (_, connection) = attach(1..=records.scenario.servers(), name, TIMEOUT, rng).await?;
     let is_written = connection.write(0, Bytes::from(vec![mark; 4096])).await.is_ok();
-    api.call("POST", &format!("/volumes/{name}/snapshots"), json!({"name": "kept"})).await?;
-    Ok(Wanderer { id, mark: is_written.then_some(mark) })
+    drop(connection);
+    let kept =
+        api.call("POST", &format!("/volumes/{name}/snapshots"), json!({"name": "kept"})).await?;
+    let mut fill = None;
+    if let (STANDBY_MARK, Some(round)) = (mark, kept.body["id"].as_str()) {
+        let writer = "1".repeat(32);
+        let body = json!({
+            "kind": "standby", "writer": writer, "source": "a", "branch": id, "snapshot": round,
+        });
+        // The cluster refuses this if a fault has left the session of the write open.
+        let reply = api.call("POST", &format!("/volumes/{name}/fill"), body).await?;
+        fill = reply.body.get("fill").cloned();
+    }
+    Ok(Wanderer { id, mark: is_written.then_some(mark), fill })
 }
 
 /// Returns the name of the volume, or `None` if it is deleted. Never returns for a lost volume.
@@ -136,7 +155,10 @@ async fn check(
 ) -> anyhow::Result<()> {
     let found = Api::new(&records.scenario).get(&format!("/volumes/{name}")).await?;
     ensure!(found["id"] == *volume.id, "the name must lead to {}: {found}", volume.id);
-    let export = if rng.random() { name.to_owned() } else { format!("{name}@kept") };
+    let has_its_fill = volume.fill.as_ref().is_none_or(|fill| found["fill"] == *fill);
+    ensure!(has_its_fill, "the standby has lost its fill: {found}");
+    let suffix = if found["fill"].is_null() { "" } else { "@ro" };
+    let export = if rng.random() { format!("{name}{suffix}") } else { format!("{name}@kept") };
     let (_, connection) = attach(1..=records.scenario.servers(), &export, TIMEOUT, rng).await?;
     match (connection.read(0, SIZE).await, volume.mark) {
         (Ok(data), Some(mark)) => ensure!(data.iter().all(|byte| *byte == mark), "wrong bytes"),
