@@ -6,13 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::error::catch_damage;
 use crate::limits::FORMER_NAMES_MAX;
 use crate::repository::VolumeStore;
-use crate::{Backup, Damage, Listing, Repository, Result, Snapshot, VolumeId};
+use crate::{Backup, Damage, Id, Listing, Repository, Result, Snapshot, VolumeId};
 
 /// How the snapshots begin that keep what a restore has replaced.
 const REPLACED_PREFIX: &str = "before-restore-";
@@ -44,6 +45,8 @@ pub struct Home {
     pub is_namesake: bool,
     /// Set if the directory is new, and nothing can be read in one that may have been the volume's.
     pub unreadable: Option<Damage>,
+    /// Whether a restored volume takes the directory over from a deleted one of its cluster.
+    pub(crate) succeeds: bool,
     pub(crate) directory_name: String,
     pub(crate) identity: Identity,
     /// The highest sequence number of the other directories with this name. The store's clock may
@@ -128,7 +131,7 @@ impl<'a> Homes<'a> {
             && is_free
             && all.iter().all(|it| !it.may_have_made(last))
         {
-            return Ok(self.continuing(volume, last, false));
+            return Ok(Home { succeeds: true, ..self.continuing(volume, last, false) });
         }
         let provisional = is_free && original.is_some() && all.is_none();
         if let Some(last) = own {
@@ -150,6 +153,7 @@ impl<'a> Homes<'a> {
                     directory,
                     is_namesake,
                     unreadable,
+                    succeeds: false,
                     directory_name,
                     identity,
                     after,
@@ -168,6 +172,25 @@ impl<'a> Homes<'a> {
         }
     }
 
+    /// Marks the last backup of the deleted volume whose `home` a restored volume takes over,
+    /// unless that is the `restored` backup. Its data is then nowhere else, and the next backup
+    /// would let it expire. Returns the marked backup.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn keep_unrestored(&self, home: &Home, restored: Id) -> Result<Option<Id>> {
+        if !home.succeeds {
+            return Ok(None);
+        }
+        let backups = self.repository.list(home.directory).await?.backups;
+        let last = backups.iter().rfind(|it| it.snapshot.cluster == self.cluster);
+        let Some(id) = last.map(|it| it.id).filter(|id| *id != restored) else { return Ok(None) };
+        // This needs no lock, because the backup is still the newest, which each rule keeps.
+        let volume = self.repository.volume(home.directory);
+        volume.store.put(&volume.keep_path(id), Bytes::new()).await?;
+        Ok(Some(id))
+    }
+
     /// The directory of `last`. `is_own` tells whether `volume` has made that manifest.
     fn continuing(&self, volume: &LiveVolume, last: &Backup, is_own: bool) -> Home {
         let (mut former_names, begins) = match &last.identity {
@@ -182,6 +205,7 @@ impl<'a> Homes<'a> {
             directory: self.repository.directory_of(last),
             is_namesake: false,
             unreadable: None,
+            succeeds: false,
             after: 0,
             directory_name: last.directory_name.clone(),
             identity: Identity {

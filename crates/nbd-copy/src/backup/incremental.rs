@@ -12,7 +12,7 @@ use nbd_backup::{
     VolumeId,
 };
 
-use super::identity::{RESTORED_LABEL, live, origin};
+use super::identity::{RESTORED_LABEL, live, origin, restored};
 use super::source::VolumeSource;
 use super::{Selected, Selection, selected, skip, why_unfit};
 use crate::backup_image::BackupImage;
@@ -193,6 +193,14 @@ impl Run<'_> {
             self.all = self.list_all().await?;
         }
         let home = self.homes.find(&live, &source.list().await?, self.all.as_deref()).await?;
+        if let Some((_, backup)) = restored(volume, self.repository.id())
+            && let Some(last) = self.homes.keep_unrestored(&home, backup).await?
+        {
+            cluster.progress.warn(&format!(
+                "note: {name} was restored from an older backup of a deleted volume; the last one \
+                 stays until `nbdctl repo keep REPO {last} --undo`"
+            ));
+        }
         if home.is_namesake {
             let note = format!("note: another volume had the name {name}; its backups count apart");
             cluster.progress.warn(&note);

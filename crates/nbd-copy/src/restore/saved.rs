@@ -62,7 +62,8 @@ impl SavedVolume {
         if self.is_copy || is_original {
             return Vec::new();
         }
-        let label = restored_label(volume, repository.id(), repository.directory_of(backup));
+        let label =
+            restored_label(volume, repository.id(), repository.directory_of(backup), backup.id);
         vec![(RESTORED_LABEL.to_owned(), Some(label))]
     }
 

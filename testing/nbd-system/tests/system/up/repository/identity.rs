@@ -150,6 +150,26 @@ fn a_copy_does_not_take_the_place_of_its_original() {
 }
 
 #[test]
+fn the_restore_of_an_older_backup_does_not_displace_the_last_one() {
+    let site = start(&noise(1, CHUNK));
+    let first = site.backup_id("backup r");
+    site.run("volume rename db broken");
+    site.report("restore r db");
+    let last = site.backup_id("backup r broken");
+    site.remove("broken");
+    site.copy("backup r --keep last:1", 0, &["restored from an older backup", &last]);
+    assert!(site.listed(&first).is_none());
+    assert_eq!(site.listed(&last).unwrap()["kept"], true);
+
+    // A volume that has the data of the last backup needs no mark.
+    site.repo(&format!("keep r {last} --undo"), 0, "");
+    site.remove("db");
+    site.report("restore r db");
+    site.report("backup r --keep last:1");
+    assert_eq!(site.backups().len(), 1);
+}
+
+#[test]
 fn a_prune_by_name_spares_the_volume_that_once_had_it() {
     let site = start(&noise(1, CHUNK));
     let first = site.backup_id("backup r");
