@@ -52,6 +52,8 @@ impl Settings {
             (false, ..) => files.read()?,
             // These variables are complete. The default profile is probably for another server.
             (true, Some(_), None) => Profile::default(),
+            // The profile may name a private server. Without it, requests would go to Amazon.
+            (true, None, Some(_)) => files.read()?,
             // A service may be unable to read the home directory, and does not depend on it.
             (true, ..) => files.read().unwrap_or_default(),
         };

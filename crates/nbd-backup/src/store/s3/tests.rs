@@ -311,6 +311,20 @@ fn missing_credentials_select_no_role() {
 }
 
 #[test]
+fn an_unusable_profile_does_not_select_amazon() {
+    for (config, words) in [
+        ("[profile other]", "no profile \"ours\""),
+        ("[ours]\nendpoint_url = http://a", "no profile \"ours\""),
+        ("[profile ours]\nendpoint_url = http://a\nbroken", "line 3 is neither"),
+        ("[\0p\0", "UTF-8"),
+    ] {
+        let error = with_config(config, "KEYS AWS_PROFILE=ours").unwrap_err().to_string();
+        assert!(error.contains(words), "{error}");
+        with_config(config, "KEYS AWS_PROFILE=ours AWS_ENDPOINT_URL=http://e").unwrap();
+    }
+}
+
+#[test]
 fn no_proxy_has_the_forms_of_other_programs() {
     for (server, list, is_direct) in [
         ("https://s3.example.com", "a,.example.com", true),
