@@ -5,6 +5,10 @@ use std::path::Path;
 
 use super::StoreError;
 
+/// With these endings, even two labels name a host. Others are usual in directories: `backups.old`.
+const TOP_DOMAINS: [&str; 9] =
+    ["local", "localdomain", "lan", "internal", "corp", "com", "net", "org", "io"];
+
 /// Whether `path` has the form of an address for NFS, SMB, scp, restic, rclone or S3.
 #[must_use]
 pub fn looks_remote(path: &Path) -> bool {
@@ -18,7 +22,8 @@ pub fn looks_remote(path: &Path) -> bool {
         return !is_time(before, after);
     }
     let labels = Vec::from_iter(first.split('.'));
-    let is_domain = labels.len() > 2
+    let is_top = |label: &str| TOP_DOMAINS.iter().any(|it| it.eq_ignore_ascii_case(label));
+    let is_domain = (labels.len() > 2 || labels.len() == 2 && is_top(labels[1]))
         && labels.iter().all(|label| !label.is_empty())
         && labels.last().is_some_and(|last| last.chars().all(|c| c.is_ascii_alphabetic()));
     let is_host = is_domain || first.contains('@') || first.parse::<Ipv4Addr>().is_ok();
@@ -81,6 +86,9 @@ mod tests {
             "10.0.0.12/backups",
             "[fd00:12::1]:/backups",
             "s3.example.com/bucket",
+            "nas.local/backups",
+            "NAS.LAN/backups",
+            "example.com/bucket",
             "//no-such-nas/share",
             r"\\nas\share",
             "S3:/bucket",
@@ -105,6 +113,8 @@ mod tests {
             "../nas:backups",
             "/mnt/nas:backups",
             "backups/nas:1",
+            "backups.old/repo",
+            ".local/backups",
             "//proc/backups",
             "s3",
         ] {
