@@ -94,7 +94,7 @@ pub(crate) struct KeepFlags {
     keep: Option<PruneOptions>,
 
     /// Delete all backups of a volume this long after its deletion, such as 90d. Default: never.
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = parse_keep_deleted)]
     keep_deleted: Option<HumanDuration>,
 }
 
@@ -105,6 +105,16 @@ impl KeepFlags {
         let options = PruneOptions { keep_deleted, ..self.keep.clone().unwrap_or_default() };
         (self.keep.is_some() || keep_deleted.is_some()).then_some(options)
     }
+}
+
+/// Users of restic and Borg write `6m` for six months. Six minutes would cost them last backups.
+fn parse_keep_deleted(text: &str) -> Result<HumanDuration, String> {
+    let number = text.trim().strip_suffix('m').and_then(|it| it.trim().parse::<u32>().ok());
+    if let Some(number) = number.filter(|number| *number > 0) {
+        let days = u64::from(number) * 31;
+        return Err(format!("m can mean months or minutes; write {days}d or {number}min"));
+    }
+    text.parse::<HumanDuration>().map_err(|error| error.to_string())
 }
 
 impl From<StoreError> for Failure {

@@ -96,6 +96,8 @@ fn deleted_volumes_return_and_expire_only_on_request() {
     site.copy("backup r", 0, &[]);
     site.remove("old");
     site.copy("backup r --keep-deleted 1h", 0, &[]);
+    site.repo("prune r --keep-deleted 6m", 64, "write 186d or 6min");
+    site.repo("prune r --keep-deleted 60min", 0, "");
     site.copy("backup r --label tier=gold --keep-deleted 0s", 0, &[]);
     site.copy("restore r", 0, &["skipping the deleted volume old", "restored 0 volumes"]);
     site.copy("restore r --with-deleted", 0, &["restored 1 volume"]);
