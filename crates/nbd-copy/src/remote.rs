@@ -142,25 +142,50 @@ impl RemoteConfig {
         if let Location::Cluster(servers) = &mut self.address
             && !(is_snapshot || suffix == "@ro" || suffix.starts_with("@single:"))
         {
-            *servers = servers.pick().await.clone().into();
+            servers.keep_one().await;
         }
     }
 
-    async fn connect(&self, in_outage: bool) -> Result<Connection, ConnectError> {
+    async fn connect(&self, in_outage: bool) -> Result<Connection, AttachFailure> {
         let mut options = options(self);
         let servers = match &self.address {
             Location::Cluster(servers) => servers,
             Location::Qemu(socket) => {
                 let address = Address::Unix(socket.clone());
-                return Connection::open(&address, &self.export, &options).await;
+                return Ok(Connection::open(&address, &self.export, &options).await?);
             }
         };
         if servers.has_several() && !in_outage {
             options.stall_timeout = options.stall_timeout.min(STALL_TIMEOUT_WITH_SPARE);
         }
-        let server = servers.pick().await.to_string();
-        let opened = Connection::open(&Address::Tcp(server.clone()), &self.export, &options).await;
-        opened.inspect_err(|_| servers.pass_over(&server))
+        let server = servers.pick().await;
+        let opened = self.connect_at(server.to_string(), server != servers.first(), &options).await;
+        opened.inspect_err(|_| servers.pass_over(&server.to_string()))
+    }
+
+    /// A spare server may lead to another cluster with the same names, and nobody would have
+    /// noticed before. So the control API must see the new session.
+    async fn connect_at(
+        &self,
+        server: String,
+        is_spare: bool,
+        options: &Options,
+    ) -> Result<Connection, AttachFailure> {
+        let witness = self.known.as_ref().filter(|_| is_spare);
+        let before = match witness {
+            Some(known) => known.session_ids().await?,
+            None => None,
+        };
+        let address = Address::Tcp(server);
+        let connection = Connection::open(&address, &self.export, options).await?;
+        if let (Some(known), Some(before)) = (witness, before)
+            && known.session_ids().await?.is_some_and(|now| now.is_subset(&before))
+        {
+            let message = format!("{address} serves another cluster than the control API");
+            let failure = Failure::new(Conflict, message).hint("remove it from the NBD addresses");
+            return Err(ConfirmError::Gone(failure).into());
+        }
+        Ok(connection)
     }
 
     /// Attaches, and confirms the identity of the volume before and afterwards.

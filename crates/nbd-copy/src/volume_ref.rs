@@ -6,6 +6,7 @@
 
 mod snapshot;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,6 +125,15 @@ impl VolumeRef {
     /// An id that changes when the volume is replaced or rolled back. Ids are never reused.
     pub fn id(&self) -> &str {
         self.branch.as_ref().unwrap_or(&self.id)
+    }
+
+    /// The sessions of a volume. `None` for a snapshot, which the NBD server itself identifies.
+    pub(crate) async fn session_ids(&self) -> Result<Option<BTreeSet<String>>, ConfirmError> {
+        let Authority::ControlApi(api) = &self.authority else { return Ok(None) };
+        let (api, list) = (Arc::clone(api), requests::sessions(Some(&self.name), None));
+        let page = wait_out(Duration::ZERO, move || api.collect(&list), |_| false).await;
+        let sessions = page.map_err(ConfirmError::Unavailable)?.items;
+        Ok(Some(sessions.into_iter().map(|session| session.id).collect()))
     }
 
     /// Fails unless the name still refers to this volume, and nobody has rolled it back.

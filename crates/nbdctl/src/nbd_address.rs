@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::TcpStream;
 use std::ops::Deref;
+use std::path::Path;
 
 use anyhow::Context as _;
 use nbd_api_client::Server;
@@ -81,8 +82,11 @@ impl NbdServer {
     }
 
     /// The servers of a list from `--nbd` or [`Self::configured`].
-    pub(crate) fn all(list: &[Self]) -> NbdServers {
-        NbdServers::new(list.iter().map(|it| it.address.clone())).expect("the list is never empty")
+    pub(crate) fn all(list: &[Self], tls: Option<&Path>) -> NbdServers {
+        // The command reports an unusable directory when it needs it.
+        let tls = tls.and_then(|dir| Tls::open_client(dir).ok());
+        let servers = NbdServers::new(list.iter().map(|it| it.address.clone()));
+        servers.expect("the list is never empty").verified_by(tls)
     }
 
     pub(crate) const fn requires_tls(&self) -> bool {

@@ -172,7 +172,7 @@ async fn attach_volume(
     let api_flags = NbdServer::complete(&args.nbd, api_flags)?;
     let tls = Settings::load(&api_flags)?.tls.map(std::path::absolute).transpose();
     let tls = tls.context("find the TLS directory")?;
-    let servers = NbdServer::all(&args.nbd);
+    let servers = NbdServer::all(&args.nbd, tls.as_deref());
     let nbd = if args.print { servers.first() } else { servers.pick().await };
     let command = |read_only| ClientCommand::attach(args, volume, read_only, nbd, tls.as_deref());
     let is_direct = !args.print && args.connections.unwrap_or(1) == 1 && kernel_blocker().is_none();

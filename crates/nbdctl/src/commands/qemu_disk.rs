@@ -69,10 +69,11 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         return Err(failure.hint("for a snapshot, make a clone with `nbdctl volume clone`"));
     }
     let servers = if args.nbd.is_empty() { NbdServer::configured(api_flags)? } else { args.nbd };
-    let all = NbdServer::all(&servers);
-    let server = block_on(all.pick())?;
     let tls =
         Settings::load(&NbdServer::complete(&servers, api_flags)?)?.tls.map(std::path::absolute);
+    let tls = tls.transpose().context("find the TLS directory")?;
+    let all = NbdServer::all(&servers, tls.as_deref());
+    let server = block_on(all.pick())?;
     let mut out = CommandContext::new(api_flags)?.out;
     let target = Target {
         volume: volume_ref::volume_name(&args.volume).to_owned(),
@@ -80,7 +81,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         read_only: false,
         snapshot: None,
         servers: vec![server.to_string()],
-        tls: tls.transpose().context("find the TLS directory")?,
+        tls,
     };
     let disk = Disk {
         name: &args.target,

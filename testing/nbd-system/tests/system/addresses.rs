@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};
 
-use nbd_testkit::{Cluster, ServerProcess, nbdctl, wait_until};
+use nbd_testkit::{Cluster, ServerProcess, free_port, nbdctl, wait_until};
 
 use crate::up::support::exits;
 
@@ -119,4 +119,19 @@ fn running_copies_move_to_the_next_machine() {
     assert!(
         [&first[..], &exported.stdout].concat() == [start, &newer, &rest[newer.len()..]].concat()
     );
+}
+
+#[test]
+fn a_spare_address_of_another_cluster_is_refused() {
+    let (site, other) = (Site::start(), Cluster::builder().default_size("1MiB").start());
+    drop(other.front().connect("db").unwrap());
+    site.run("volume create db --size=1MiB");
+    fs::write(site.cluster.directory().join("disk.img"), image(4096)).unwrap();
+    let nbd =
+        format!("--nbd=127.0.0.1:{},127.0.0.1:{}", free_port(), other.front().nbd_address().1);
+    for line in ["export db -", "import disk.img db --allow-clients"] {
+        let (_, error) = exits(site.command(line).arg(&nbd), 3);
+        assert!(error.contains("serves another cluster"), "{error}");
+    }
+    assert!(other.front().connect("db").unwrap().read(0, 4096).unwrap() == [0; 4096]);
 }

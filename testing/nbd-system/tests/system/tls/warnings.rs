@@ -77,6 +77,7 @@ fn clients_learn_all_addresses_and_health_names_one_without_a_certificate() {
     let export = format!("export db - --nbd={address}");
     let error = String::from_utf8(run(&export).stderr).unwrap();
     assert!(error.contains("it lacks 127.0.0.4, and has localhost, 127.0.0.1"), "{error}");
+    assert!(run(&format!("{export},127.0.0.1:{}", first.nbd_address().1)).status.success());
 
     ca.authority().add_machine(&["127.0.0.4".to_owned()]).unwrap();
     wait_warnings(&control, &admin, kind, &[]);
@@ -93,7 +94,7 @@ fn clients_learn_all_addresses_and_health_names_one_without_a_certificate() {
     assert_eq!(get(&ca.balancer(), "/api/v1/cluster/addresses").0, 403, "curl has no key there");
     let uri = format!("nbds://{first}/db?tls-certificates=DIR");
     wait_for("the commands of the console", || {
-        let (_, page) = get(&admin, "/console/volume?name=db");
+        let (_, page) = get(&admin, "/console/volumes/show?name=db");
         let parts = [&uri, &format!("{first},{address}"), "--tls DIR"];
         parts.iter().all(|part| page.contains(part)).then_some(()).ok_or(page)
     });
