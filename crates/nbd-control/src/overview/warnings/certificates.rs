@@ -14,7 +14,8 @@ const RENEW: &str = "run `nbdctl ca renew` and copy the TLS directories; if the 
                      itself, its log says why it cannot";
 const CHANGE_CA: &str = "start a change of the CA with `nbdctl ca init --next`, or remove a CA \
                          that is no longer used";
-const MEND_RENEWAL: &str = "run that control API with --ca, or correct `renew` in policy.toml";
+const MEND_RENEWAL: &str = "`renew` in policy.toml must name a control API that runs with --ca; \
+                            `nbdctl ca renew control --host HOST` adds a missing name";
 const REPLACE: &str = "get a new certificate from its issuer, and replace the file";
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {

@@ -112,7 +112,7 @@ fn a_node_reports_its_status() {
         let request = v1::GetNodeRequest { cluster: "test".to_owned(), with_space: false };
         let node = caller.once(|mut client| async move { client.get_node(request).await }).unwrap();
         assert_eq!(node.node, cluster.at(at).name());
-        assert_eq!(node.version, env!("CARGO_PKG_VERSION"));
+        assert_eq!(node.version.split('+').next(), Some(env!("CARGO_PKG_VERSION")));
         assert!(node.started_ms > 1_700_000_000_000, "milliseconds since 1970");
         assert!(node.disk_bytes > node.disk_free_bytes && node.disk_free_bytes > 0);
         assert!(node.writable_bytes > 0 && node.writable_bytes < node.disk_bytes);
