@@ -4,7 +4,10 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};
 
-use nbd_testkit::{Cluster, ServerProcess, free_port, nbdctl, wait_until};
+use nbd_testkit::{
+    Cluster, ServerProcess, binary, free_port, nbdctl, require_tools, tools, wait_until,
+    without_settings,
+};
 
 use crate::up::support::exits;
 
@@ -134,4 +137,46 @@ fn a_spare_address_of_another_cluster_is_refused() {
         assert!(error.contains("serves another cluster"), "{error}");
     }
     assert!(other.front().connect("db").unwrap().read(0, 4096).unwrap() == [0; 4096]);
+}
+
+/// The load balancer is not at the default address, so the export must learn of it.
+const SECURED_MACHINE: &str = r#"
+ip link set lo up && ip address add 10.9.0.1/32 dev lo
+echo 'name = "prod"
+nodes = [{ name = "a", nbd = "10.9.0.1:11001", grpc = "10.9.0.1:11002", http = "10.9.0.1:11003" }]
+shards = [{ replicas = ["a"] }]' > c.toml
+"$0" ca init --cluster c.toml --policy require
+"$0" ca issue admin local
+"$0" service nbd-replica --cluster c.toml --tls tls/a --node a --data-dir a \
+    --log-segment-bytes 4MiB &
+"$0" service nbd-lb --cluster c.toml --tls tls/balancer --nbd 0.0.0.0:10900 &
+"$0" service nbd-control --cluster c.toml --tls tls/control --http 0.0.0.0:8090 &
+"$0" health --wait --tls tls/local
+"$0" health --wait || echo "refused with $?"
+export NBDCTL_MACHINE_CONFIG=machine.toml XDG_CONFIG_HOME=$PWD
+printf 'server = "10.9.0.1:8090"\ntls = "tls/local"\n' > machine.toml
+until "$0" balancer list | grep ' up '; do sleep 0.1; done
+"$0" volume create db --size 1MiB
+echo "exported $("$0" export db - | wc -c)"
+"#;
+
+// Method: namespaces give the test the default ports, and end all its processes.
+#[test]
+fn a_secured_machine_needs_no_flags() {
+    require_tools!["unshare", "ip"];
+    let isolated = || {
+        let mut command = without_settings("unshare");
+        command.args(["--net", "--pid", "--mount-proc", "--fork", "--kill-child"]);
+        command
+    };
+    if !isolated().arg("true").status().unwrap().success() {
+        return tools::skip(file!(), "needs the right to create namespaces");
+    }
+    let (directory, mut script) = (tempfile::tempdir().unwrap(), isolated());
+    script.args(["timeout", "90", "sh", "-ec", SECURED_MACHINE]).arg(binary("nbdctl"));
+    let output = script.current_dir(&directory).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    for expected in ["refused with 5", "10.9.0.1:10900", "exported 1048576"] {
+        assert!(printed.contains(expected), "{output:?}");
+    }
 }
