@@ -3,6 +3,7 @@
 //! Shard 0 stores the map. The log of each shard decides its members, and the map follows with a
 //! delay. So the map says where to ask, and proves nothing about a replica.
 
+mod access;
 mod copies;
 mod encoding;
 #[cfg(test)]
@@ -10,8 +11,10 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+pub use self::access::{ACCESS_BYTES_MAX, MapAccess};
 pub use self::copies::{REPLICAS_MAX, ShardCopies};
 use crate::cluster_id::ClusterId;
 use crate::ids::{NAME_BYTES_MAX, NodeName, ShardId, Term, Zone};
@@ -81,6 +84,8 @@ pub struct ClusterMap {
     pub policy: MapPolicy,
     /// The names and directories of the last [`NODES_MAX`] removed nodes, oldest first.
     pub removed: Vec<(NodeName, u128)>,
+    /// `None` while only files hold the record of the CA.
+    pub access: Option<Arc<MapAccess>>,
 }
 
 /// The settings that the map takes from `cluster.toml`.

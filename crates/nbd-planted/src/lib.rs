@@ -159,6 +159,20 @@ faults! {
         RenewalChangesName = "renewal-changes-name",
     }
 
+    /// The faults of enrolment, revocation and restarts, with their names.
+    OF_SETUP {
+        /// `join` sends its secret to any server that the pinned CA has certified.
+        SecretToAnyRole = "secret-to-any-role",
+        /// `join` trusts all CAs that a server lists, if the pinned one is among them.
+        PinCoversAllCas = "pin-covers-all-cas",
+        /// A control API answers although another change of the access record came first.
+        AnswerBeforeCommit = "answer-before-commit",
+        /// An older map takes revocations out of a TLS directory.
+        RevocationForgotten = "revocation-forgotten",
+        /// A node ends for a restart without checking the majorities of its shards.
+        RestartUnchecked = "restart-unchecked",
+    }
+
     /// The faults that the tests of TLS connections find, with their names.
     OF_TLS_CONNECTIONS {
         /// STARTTLS keeps what was negotiated or received before it.

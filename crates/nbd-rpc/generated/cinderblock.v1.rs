@@ -6311,6 +6311,32 @@ pub struct SetNodeRequest {
     #[prost(string, tag = "3")]
     pub zone: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAccessRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// The revision on which the change builds; 0 if the map had no record.
+    #[prost(fixed64, tag = "2")]
+    pub expected: u64,
+    /// The new revision. If it equals `expected`, the call only checks that this one is current.
+    #[prost(fixed64, tag = "3")]
+    pub revision: u64,
+    #[prost(string, tag = "4")]
+    pub ca_certificates: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub revocation_lists: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub record: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAccessReply {
+    /// The version of the map after the call.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// This map has the new revision. Otherwise the caller starts again from this map.
+    #[prost(bool, tag = "2")]
+    pub is_accepted: bool,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MapChanged {
     /// The first version of the map that has the change.
@@ -6482,6 +6508,19 @@ pub mod map_client {
         ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
             self.0.unary("/cinderblock.v1.Map/SetCluster", request)
         }
+        /// Replaces the access record, if the map has the expected one. Needs format level 7.
+        pub fn set_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetAccessRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::SetAccessReply>, Status>> {
+            self.call_set_access(request.into_request())
+        }
+        fn call_set_access(
+            &mut self,
+            request: Request<super::SetAccessRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::SetAccessReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/SetAccess", request)
+        }
         /// Fails with NOT_FOUND for a node that the map lacks.
         pub fn set_node(
             &mut self,
@@ -6536,6 +6575,16 @@ pub mod map_server {
             &self,
             request: Request<super::SetClusterRequest>,
         ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send;
+        /// Replaces the access record, if the map has the expected one. Needs format level 7.
+        fn set_access(
+            &self,
+            request: Request<super::SetAccessRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::SetAccessReply>, Status>,
+        > + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
         /// Fails with NOT_FOUND for a node that the map lacks.
         fn set_node(
             &self,
@@ -6565,6 +6614,10 @@ pub mod map_server {
             &self,
             request: Request<super::SetClusterRequest>,
         ) -> Reply<'_, super::MapChanged>;
+        fn set_access(
+            &self,
+            request: Request<super::SetAccessRequest>,
+        ) -> Reply<'_, super::SetAccessReply>;
         fn set_node(
             &self,
             request: Request<super::SetNodeRequest>,
@@ -6592,6 +6645,12 @@ pub mod map_server {
             request: Request<super::SetClusterRequest>,
         ) -> Reply<'_, super::MapChanged> {
             Box::pin(Map::set_cluster(self, request))
+        }
+        fn set_access(
+            &self,
+            request: Request<super::SetAccessRequest>,
+        ) -> Reply<'_, super::SetAccessReply> {
+            Box::pin(Map::set_access(self, request))
         }
         fn set_node(
             &self,
@@ -6644,6 +6703,9 @@ pub mod map_server {
                 "/cinderblock.v1.Map/SetCluster" => {
                     self.0
                         .unary(request, |service, request| service.set_cluster(request))
+                }
+                "/cinderblock.v1.Map/SetAccess" => {
+                    self.0.unary(request, |service, request| service.set_access(request))
                 }
                 "/cinderblock.v1.Map/SetNode" => {
                     self.0.unary(request, |service, request| service.set_node(request))

@@ -25,7 +25,7 @@ use crate::{CallRefusal, RecentWarnings};
 
 /// The roles that may call a method, or all methods of a service. The first match counts. Only
 /// nodes may call what is not listed.
-pub const RULES: [(&str, &[Role]); 23] = [
+pub const RULES: [(&str, &[Role]); 24] = [
     ("RaftTransport", &[Node]),
     ("Chunks", &[Node]),
     ("Session", FRONT_ENDS),
@@ -47,6 +47,7 @@ pub const RULES: [(&str, &[Role]); 23] = [
     ("Map/GetMap", &[Node, Balancer, Control, Admin]),
     ("Map/Register", &[Node]),
     ("Map/ReserveRecovery", &[Node]),
+    ("Map/SetAccess", &[Node, Control]),
     ("Map", MANAGERS),
     ("Planner/Report", &[Node]),
     ("Planner", MANAGERS),

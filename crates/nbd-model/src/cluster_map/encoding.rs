@@ -13,8 +13,10 @@
 //! Only after a split was ordered, or before the next field:
 //!             | next shard u32 | count u16 | origins, as in `lineage` |
 //! Unless it is zero and the last field: | keep deleted, ms u64 |
-//! From format level 7 on, unless both numbers are zero: | replicas u8 | count u16 |
+//! From format level 7 on, unless they are zero and last: | replicas u8 | count u16 |
 //! copies:     | shard u32 | voters u8 | recovery number u64 | is refilling u8 |
+//! Optional sections follow in this order, each after its tag u8:
+//! 1, access:  | revision u64 | CA certificates | revocation lists | record |, each after a u32
 //! A name or zone: | length u8 | text |
 //! ```
 
@@ -23,8 +25,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::{
-    ClusterMap, MAP_BYTES_MAX, MAP_SHARDS_MAX, MapNode, MapPolicy, NODES_MAX, NodeFlags, Placement,
-    ShardCopies,
+    ACCESS_BYTES_MAX, ClusterMap, MAP_BYTES_MAX, MAP_SHARDS_MAX, MapAccess, MapNode, MapPolicy,
+    NODES_MAX, NodeFlags, Placement, ShardCopies,
 };
 use crate::cluster_id::ClusterId;
 use crate::ids::{NodeName, ShardId, Zone};
@@ -38,6 +40,8 @@ const PLACEMENTS: [Placement; 3] = [Placement::Manual, Placement::Auto, Placemen
 
 /// Shards and preferred leaders can also name nodes that the map lacks.
 const NAMES_MAX: usize = 4 * NODES_MAX;
+
+const ACCESS_TAG: u8 = 1;
 
 type NodeLists = BTreeMap<ShardId, Vec<NodeName>>;
 
@@ -70,7 +74,8 @@ impl ClusterMap {
         put_count(&mut out, names.len(), NAMES_MAX)?;
         names.iter().try_for_each(|name| put_name(&mut out, name.as_str()))?;
         lists.iter().try_for_each(|lists| put_lists(&mut out, lists, &names))?;
-        let has_copies = self.replicas != 0 || !self.copies.is_empty();
+        let has_sections = self.access.is_some();
+        let has_copies = has_sections || self.replicas != 0 || !self.copies.is_empty();
         let has_keep_deleted = has_copies || !self.keep_deleted.is_zero();
         if self.next_shard != 0 || has_keep_deleted {
             out.extend(self.next_shard.to_le_bytes());
@@ -89,6 +94,9 @@ impl ClusterMap {
                 out.extend(recovery.to_le_bytes());
                 out.push((*is_refilling).into());
             }
+        }
+        if let Some(access) = &self.access {
+            put_access(&mut out, access)?;
         }
         (out.len() <= MAP_BYTES_MAX).then_some(out)
     }
@@ -119,7 +127,7 @@ impl ClusterMap {
             Some(replicas) => (replicas, take_list(rest, MAP_SHARDS_MAX, take_copies)?),
             None => Default::default(),
         };
-        let map = Self {
+        let mut map = Self {
             version,
             placement,
             replace_after,
@@ -133,7 +141,14 @@ impl ClusterMap {
             cluster,
             policy,
             removed,
+            ..Self::default()
         };
+        while let Some(tag) = rest.u8() {
+            match tag {
+                ACCESS_TAG => map.access = Some(take_access(rest)?.into()),
+                _ => return None,
+            }
+        }
         // Encoding the result again detects duplicates, a wrong order and further bytes.
         (map.encode()? == bytes).then_some(map)
     }
@@ -156,6 +171,31 @@ fn put_lists(out: &mut Vec<u8>, lists: &NodeLists, names: &[&NodeName]) -> Optio
         out.extend(shard.0.to_le_bytes());
         put_count(out, nodes.len(), REPLICAS_KNOWN_MAX)?;
         nodes.iter().try_for_each(|it| put_count(out, names.binary_search(&it).ok()?, NAMES_MAX))
+    })
+}
+
+fn put_access(out: &mut Vec<u8>, access: &MapAccess) -> Option<()> {
+    let texts = [&access.ca_certificates, &access.revocation_lists, &access.record];
+    out.push(ACCESS_TAG);
+    out.extend(access.revision.to_le_bytes());
+    for text in texts {
+        out.extend(u32::try_from(text.len()).ok()?.to_le_bytes());
+        out.extend(text.as_bytes());
+    }
+    (texts.iter().map(|text| text.len()).sum::<usize>() <= ACCESS_BYTES_MAX).then_some(())
+}
+
+fn take_access(rest: &mut Input<'_>) -> Option<MapAccess> {
+    let revision = rest.u64()?;
+    let mut text = || {
+        let len = rest.u32()?.try_into().ok()?;
+        Some(str::from_utf8(rest.take(len)?).ok()?.to_owned())
+    };
+    Some(MapAccess {
+        revision,
+        ca_certificates: text()?,
+        revocation_lists: text()?,
+        record: text()?,
     })
 }
 

@@ -29,7 +29,7 @@ fn sample() -> ClusterMap {
         shards: [(ShardId(3), ["b", "c", "a"].map(name).into())].into(),
         cluster: Some(ClusterId::from_random(0xab)),
         policy: MapPolicy { auto_create: true, default_size: 4096, preferred_leaders },
-        removed: Vec::new(),
+        ..ClusterMap::default()
     };
     map.remove_node(&name("c"));
     map
@@ -64,6 +64,13 @@ fn the_largest_cluster_fits_and_one_more_node_does_not() {
     map.nodes = names.iter().map(|name| (name.clone(), long.clone())).collect();
     let lists = names.chunks(8).map(Vec::from).cycle().take(MAP_SHARDS_MAX);
     map.shards = (0..).map(ShardId).zip(lists).collect();
+    let access = MapAccess {
+        revision: 9,
+        ca_certificates: "a".into(),
+        revocation_lists: "b".into(),
+        record: "c".repeat(ACCESS_BYTES_MAX - 2),
+    };
+    map.access = Some(access.into());
     assert_eq!(ClusterMap::decode(&map.encode().unwrap()).as_ref(), Some(&map));
     map.nodes.insert(name("more"), long);
     assert_eq!(map.encode(), None);

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use nbd_map::WAIT_MAX;
-use nbd_model::cluster_map::{KEEP_DELETED_MAX, MAP_BYTES_MAX, REPLICAS_MAX};
+use nbd_model::cluster_map::{KEEP_DELETED_MAX, MAP_BYTES_MAX, MapAccess, REPLICAS_MAX};
 use nbd_model::{
     ClusterMap, FormatLevel, MapNode, NodeFlags, Placement, ReplicaRegistration, ShardId, Zone,
 };
@@ -226,6 +226,52 @@ impl Map for MapService {
         self.editor.is_local(to.as_ref())?;
         let version = self.editor.commit_recovery(ShardId(shard), recovery).await?;
         Ok(Response::new(v1::MapChanged { version }))
+    }
+
+    async fn set_access(
+        &self,
+        request: Request<v1::SetAccessRequest>,
+    ) -> Result<Response<v1::SetAccessReply>, Status> {
+        // The record decides whom all processes trust, even where plain calls are allowed.
+        if !Credentials::of(&request).is_verified() {
+            return Err(Status::failed_precondition(
+                "the access record changes only over TLS: set `nodes` in policy.toml to require",
+            ));
+        }
+        let message = request.into_inner();
+        if !self.editor.is_local(message.to.as_ref())? {
+            let forward = |channel, to| {
+                let request = v1::SetAccessRequest { to: Some(to), ..message.clone() };
+                async move { MapClient::new(channel).set_access(request).await }
+            };
+            return self.editor.call_leader(forward).await;
+        }
+        let v1::SetAccessRequest {
+            expected,
+            revision,
+            ca_certificates,
+            revocation_lists,
+            record,
+            ..
+        } = message;
+        let mut is_accepted = false;
+        let updated = self.editor.update(|map| {
+            let present = map.access.as_ref().map_or(0, |access| access.revision);
+            if present == 0 && !self.editor.has_level(FormatLevel::HEALING) {
+                return Err(Status::failed_precondition(format!(
+                    "the access record needs format level {}: run `nbdctl cluster upgrade`",
+                    FormatLevel::HEALING
+                )));
+            }
+            is_accepted = present == expected || present == revision;
+            if is_accepted && present != revision {
+                map.access =
+                    Some(MapAccess { revision, ca_certificates, revocation_lists, record }.into());
+            }
+            Ok(())
+        });
+        let version = updated.await?;
+        Ok(Response::new(v1::SetAccessReply { version, is_accepted }))
     }
 
     async fn set_node(

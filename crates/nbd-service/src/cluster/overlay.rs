@@ -116,6 +116,8 @@ impl ClusterConfig {
     #[must_use]
     pub fn map_for_copy(&self, mut map: ClusterMap, id: ClusterId) -> ClusterMap {
         if map.cluster.replace(id) != Some(id) {
+            // The record would send new machines and clients to the original.
+            map.access = None;
             map.nodes.retain(|name, node| {
                 node.flags.has_joined = false;
                 self.node(name).map(|listed| node.addresses = listed.addresses.to_text()).is_some()
