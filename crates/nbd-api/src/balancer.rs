@@ -40,4 +40,13 @@ pub struct ClusterAddresses {
     pub nbd: Vec<String>,
     /// Whether at least one of them refuses clients without TLS.
     pub requires_tls: bool,
+    /// The host and port of each control API. Empty unless the cluster holds the CA's record.
+    #[serde(default)]
+    pub api: Vec<String>,
+    /// The present CAs and revocations, if the cluster holds the CA's record.
+    #[serde(default)]
+    pub trust: Option<crate::enrolment::Trust>,
+    /// The caller should store `trust`, and then renew its certificate.
+    #[serde(default)]
+    pub renewal_due: bool,
 }

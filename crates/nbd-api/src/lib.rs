@@ -13,6 +13,7 @@
 //! - [`claims`]: the labels of deleted claims of Kubernetes.
 //! - [`fill`]: standbys and unfinished volumes.
 //! - [`certificate`]: the renewal of certificates.
+//! - [`enrolment`], [`access`]: invitations and joins; the cluster's tokens and certificates.
 //! - [`history`]: events and samples; [`capacity`]: disk space.
 //! - [`operation`]: long-running operations.
 //! - [`placement`]: the planner and its settings.
@@ -27,6 +28,7 @@
 //! Sizes are JSON numbers, in bytes. Clients must ignore unknown fields in responses. The service
 //! rejects unknown fields in requests.
 
+pub mod access;
 pub mod balancer;
 pub mod capacity;
 pub mod certificate;
@@ -36,6 +38,7 @@ pub mod clone;
 pub mod cluster;
 pub mod command;
 pub mod copies;
+pub mod enrolment;
 pub mod fill;
 pub mod history;
 pub mod node;

@@ -85,7 +85,8 @@ fn clients_learn_all_addresses_and_health_names_one_without_a_certificate() {
 
     let (client, first) = (ca.client("web"), format!("127.0.0.1:{}", first.nbd_address().1));
     let get = |dir: &Path, path| answer(curl(dir).arg(url(&control, path)));
-    let expected = format!(r#"{{"nbd":["{first}","{address}"],"requires_tls":true}}"#);
+    let rest = r#""requires_tls":true,"api":[],"trust":null,"renewal_due":false"#;
+    let expected = format!(r#"{{"nbd":["{first}","{address}"],{rest}}}"#);
     wait_for("both addresses", || {
         let (_, body) = get(&client, "/api/v1/cluster/addresses");
         (body == expected).then_some(()).ok_or(body)
