@@ -17,9 +17,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::{error, info};
 
-use crate::files::{Files, Owner};
+use crate::files::{Authorities, Files, Owner};
 use crate::limits::{POLL_INTERVAL, SETTLE_TIME};
 use crate::loaded::Loaded;
+use crate::pinned::Servers;
 use crate::stream::Secured;
 use crate::{BoxFuture, Certificate, LoadError, Policy, Reason, verify};
 
@@ -65,9 +66,14 @@ impl Tls {
     /// [`Protocol::Http`]: crate::Protocol::Http
     #[must_use]
     pub fn system() -> Self {
+        Self::without_directory(verify::no_authorities(), Servers::Named)
+    }
+
+    pub(crate) fn without_directory(authorities: Authorities, servers: Servers) -> Self {
         let loaded = Loaded {
             owner: Owner::Client,
-            authorities: verify::no_authorities(),
+            authorities,
+            servers,
             own: None,
             http: None,
             revoked: Arc::default(),
@@ -145,7 +151,7 @@ impl Tls {
 
     #[must_use]
     pub fn is_revoked(&self, certificate: &Certificate) -> bool {
-        self.0.loaded.borrow().revoked.contains(&certificate.id)
+        self.0.loaded.borrow().is_revoked(&certificate.id)
     }
 
     /// Ends when `certificate` is revoked. A [`Stream`](crate::Stream) does not need this: it
@@ -154,7 +160,7 @@ impl Tls {
     pub fn revoked(&self, certificate: &Certificate) -> BoxFuture<'static, ()> {
         let (mut changes, id) = (self.changes(), certificate.id.clone());
         Box::pin(async move {
-            while !changes.0.borrow_and_update().revoked.contains(&id) {
+            while !changes.0.borrow_and_update().is_revoked(&id) {
                 changes.changed().await;
             }
         })

@@ -18,6 +18,7 @@
 //! - `identity`: [`Identity`] and [`Role`], from the subject of a certificate.
 //! - `handshake`, `verify`: the settings of each [`Port`] and [`Protocol`], and the checks of a
 //!   peer.
+//! - `pinned`: clients that know only the hash of the CA.
 //! - `refusal`: why a handshake failed.
 //! - `renewed`: checks a renewed certificate before it is stored.
 //! - `stream`, `records`: [`Stream`], and its encryption.
@@ -32,6 +33,7 @@ mod identity;
 mod limits;
 mod loaded;
 pub mod pem;
+mod pinned;
 mod policy;
 mod records;
 mod refusal;

@@ -17,7 +17,10 @@ use std::sync::Arc;
 
 use crate::files::{Authorities, Credentials, Files, Owner};
 use crate::identity::CertificateId;
+use crate::pinned::Servers;
 use crate::{LoadError, Policy, Reason, verify};
+
+const RANDOM_SERIAL_DIGITS: usize = 32;
 
 /// The files in effect.
 #[derive(Debug, Clone)]
@@ -30,6 +33,7 @@ pub(crate) struct Loaded {
     pub(crate) revoked: Arc<HashSet<CertificateId>>,
     pub(crate) revocation_number: u64,
     pub(crate) policy: Policy,
+    pub(crate) servers: Servers,
 }
 
 impl Loaded {
@@ -48,6 +52,7 @@ impl Loaded {
             revoked: Arc::new(revoked),
             revocation_number,
             policy: files.policy()?.unwrap_or_default(),
+            servers: Servers::Named,
         })
     }
 
@@ -71,6 +76,15 @@ impl Loaded {
             || self.revocation_number != other.revocation_number
             || self.authorities.certificates != other.authorities.certificates
             || chains(self) != chains(other)
+    }
+
+    /// A connection can outlive its CA. The list of the successor then names its serial number.
+    pub(crate) fn is_revoked(&self, id: &CertificateId) -> bool {
+        let issuers = || self.authorities.certificates.iter().map(|ca| &ca.id.0);
+        let is_listed = |issuer: &Vec<u8>| self.revoked.contains(&(issuer.clone(), id.1.clone()));
+        // Other CAs count their serial numbers from 1, so a short one proves nothing.
+        let is_retired = id.1.len() >= RANDOM_SERIAL_DIGITS && issuers().all(|it| *it != id.0);
+        self.revoked.contains(id) || (is_retired && issuers().any(is_listed))
     }
 
     /// Why peers refuse the certificate in effect.

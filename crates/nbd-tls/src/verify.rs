@@ -7,6 +7,7 @@
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::SystemTime;
 
+use nbd_planted::{Fault, is_planted};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring};
@@ -20,6 +21,7 @@ use rustls::{
 
 use crate::files::{Authorities, Credentials, Owner};
 use crate::loaded::Loaded;
+use crate::pinned::Servers;
 use crate::verified::Usage;
 use crate::{Certificate, Port, Protocol, Reason, Refusal, Role};
 
@@ -110,7 +112,7 @@ pub(crate) fn server_chain(
     verify_server_cert_signed_by_trust_anchor(&leaf, roots, rest, now, algorithms().all)
 }
 
-fn client_chain(
+pub(crate) fn client_chain(
     roots: &Arc<RootCertStore>,
     leaf: &CertificateDer<'_>,
     rest: &[CertificateDer<'_>],
@@ -241,6 +243,13 @@ impl ServerCertVerifier for Verifier<Protocol> {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if self.loaded.servers != Servers::Named {
+            let is_accepted = self.loaded.servers == Servers::All
+                || self.check(Usage::Server, leaf, rest, now)? == Role::Control
+                || is_planted(Fault::SecretToAnyRole);
+            let wrong_role = || CertificateError::ApplicationVerificationFailure.into();
+            return is_accepted.then(ServerCertVerified::assertion).ok_or_else(wrong_role);
+        }
         match self.check(Usage::Server, leaf, rest, now) {
             // An HTTPS server may present `http-cert.pem`, which a public CA has signed.
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer))
