@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 use nbd_access::Project;
+use nbd_api::enrolment::Trust;
 use nbd_tls::files::{CA_CERT, CA_CRL, POLICY};
 use serde::Serialize;
 
 use crate::files::{self, CA_DIRECTORY, Content};
 use crate::record::{self, Holder, Record};
 use crate::signer::{self, Signer};
+use crate::trust::{install_trust, trust_files};
 use crate::validity::now;
 use crate::{Error, Policy, Role, Validity, names};
 
@@ -25,7 +27,7 @@ const STAGING_DIRECTORY: &str = ".ca.new";
 /// The directory of a cluster CA.
 #[derive(Debug, Clone)]
 pub struct Authority {
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
 }
 
 /// What [`Authority::init`] creates.
@@ -92,14 +94,7 @@ impl Authority {
     pub fn init(dir: &Path, setup: &Setup) -> Result<Self, Error> {
         names::check_cluster(&setup.cluster)?;
         let signer = Signer::generate()?;
-        let mut record = Record {
-            cluster: setup.cluster.clone(),
-            hosts: setup.hosts.clone(),
-            crl_number: 1,
-            signer: signer.ca.id.clone(),
-            cas: vec![signer.ca.clone()],
-            holders: Vec::new(),
-        };
+        let mut record = Record::new(&setup.cluster, &setup.hosts, &signer.ca);
         // Load balancers and control APIs usually run on the machines of the nodes.
         let machines = Vec::from_iter(setup.nodes.iter().flat_map(|node| node.hosts.clone()));
         let mut control = machines.clone();
@@ -123,15 +118,19 @@ impl Authority {
         {
             return Err(Error::Exists(dir.to_owned()));
         }
-        let staging = dir.join(STAGING_DIRECTORY);
-        let _ = fs::remove_dir_all(&staging);
-        files::create_directory(&staging, 0o700)?;
-        files::copy_owner(dir, &staging)?;
-        signer.save_key(&staging)?;
-        record.save(&staging)?;
-        fs::rename(&staging, authority.ca_dir()).map_err(Error::io("rename", &staging))?;
+        authority.create(&signer, &record)?;
         authority.write_directories(&record, &pairs, &setup.policy.to_string())?;
         Ok(authority)
+    }
+
+    /// Writes the CA's own files. The caller holds the lock.
+    pub(crate) fn create(&self, signer: &Signer, record: &Record) -> Result<(), Error> {
+        let staging = self.dir.join(STAGING_DIRECTORY);
+        let _ = fs::remove_dir_all(&staging);
+        files::create_child(&staging, 0o700)?;
+        signer.save_key(&staging)?;
+        record.save(&staging)?;
+        fs::rename(&staging, self.ca_dir()).map_err(Error::io("rename", &staging))
     }
 
     /// Opens the CA in `dir`.
@@ -197,7 +196,8 @@ impl Authority {
     ) -> Result<Certificate, Error> {
         let (_lock, mut record) = self.lock()?;
         let index = admit(&mut record, role, project, name, hosts)?;
-        let pair = new_pair(&self.signer(&record)?, &mut record, index, validity)?;
+        self.check_is_here(&record, &record.holders[index])?;
+        let pair = new_pair(&self.signer_for(&record, role)?, &mut record, index, validity)?;
         record.save(&self.ca_dir())?;
         self.write_directories(&record, &[pair], &self.current_policy())?;
         Ok(self.describe_newest(&record.holders[index]))
@@ -212,7 +212,8 @@ impl Authority {
         let (_lock, mut record) = self.lock()?;
         let (signer, mut pairs) = (self.signer(&record)?, Vec::new());
         for name in [BALANCER, CONTROL] {
-            let index = record.find(name)?;
+            let is_here = |at: &usize| self.is_here(&record, &record.holders[*at]);
+            let Some(index) = record.find(name).ok().filter(is_here) else { continue };
             let holder = &mut record.holders[index];
             if holder.is_revoked() || !self.directory(name).exists() {
                 continue;
@@ -231,7 +232,8 @@ impl Authority {
     /// is empty. Processes get `more_hosts` in addition. Without `validity`, each name keeps its
     /// lifetime. The earlier certificates stay valid.
     ///
-    /// During a change of the CA, the next CA signs from this call on.
+    /// During a change of the CA, the next CA signs from this call on. With a shared record, only
+    /// the directories of this machine are renewed, and the cluster decides which CA signs.
     ///
     /// # Errors
     /// A name is unknown or revoked, or the CA's files fail.
@@ -243,20 +245,25 @@ impl Authority {
     ) -> Result<Vec<Certificate>, Error> {
         let (_lock, mut record) = self.lock()?;
         for name in names {
-            if record.holders[record.find(name)?].is_revoked() {
+            let holder = &record.holders[record.find(name)?];
+            if holder.is_revoked() {
                 return Err(Error::Revoked((*name).to_owned()));
             }
+            self.check_is_here(&record, holder)?;
         }
-        if let Some(newest) = record.cas.last() {
+        if let Some(newest) = record.cas.last().filter(|_| record.shared.is_none()) {
             record.signer.clone_from(&newest.id);
         }
-        let signer = self.signer(&record)?;
         let mut pairs = Vec::new();
         for index in 0..record.holders.len() {
-            let holder = &mut record.holders[index];
-            if holder.is_revoked() || !(names.is_empty() || names.contains(&&*holder.name)) {
+            let holder = &record.holders[index];
+            let is_meant = names.contains(&&*holder.name)
+                || (names.is_empty() && self.is_here(&record, holder));
+            if holder.is_revoked() || !is_meant {
                 continue;
             }
+            let signer = self.signer_for(&record, holder.role)?;
+            let holder = &mut record.holders[index];
             holder.add_hosts(more_hosts)?;
             let validity = validity.unwrap_or_else(|| Validity::starting(now(), holder.lifetime()));
             pairs.push(new_pair(&signer, &mut record, index, validity)?);
@@ -277,13 +284,8 @@ impl Authority {
     /// # Errors
     /// The name or number is unknown, or the CA's files fail.
     pub fn revoke(&self, name_or_serial: &str) -> Result<Vec<Certificate>, Error> {
-        let (_lock, mut record) = self.lock()?;
-        let (index, positions) = if let Ok(index) = record.find(name_or_serial) {
-            (index, 0..record.holders[index].certificates.len())
-        } else {
-            let (index, position) = record.find_serial(name_or_serial)?;
-            (index, position..position + 1)
-        };
+        let (_lock, mut record) = self.lock_unshared()?;
+        let (index, positions) = record.select(name_or_serial)?;
         for issued in &mut record.holders[index].certificates[positions.clone()] {
             issued.revoked_at.get_or_insert_with(now);
         }
@@ -326,7 +328,7 @@ impl Authority {
     /// # Errors
     /// A change is in progress, or the CA's files fail.
     pub fn add_next(&self) -> Result<(), Error> {
-        let (_lock, mut record) = self.lock()?;
+        let (_lock, mut record) = self.lock_unshared()?;
         if record.cas.len() > 1 {
             return Err(Error::ChangeInProgress);
         }
@@ -342,17 +344,12 @@ impl Authority {
     /// No change is in progress, a name that is not revoked still lacks a certificate of the next
     /// CA, or the CA's files fail.
     pub fn retire_old(&self) -> Result<(), Error> {
-        let (_lock, mut record) = self.lock()?;
+        let (_lock, mut record) = self.lock_unshared()?;
         if record.cas.len() < 2 {
             return Err(Error::NoChange);
         }
         let old = record.cas.remove(0);
-        // A holder whose newest certificate is revoked may still use an earlier one.
-        let is_stale = |holder: &&Holder| {
-            let in_use = holder.certificates.iter().rfind(|issued| issued.revoked_at.is_none());
-            in_use.is_some_and(|issued| issued.ca == old.id)
-        };
-        let stale = record.holders.iter().filter(is_stale);
+        let stale = record.holders.iter().filter(|holder| holder.depends_on(&old.id));
         let stale: Vec<_> = stale.map(|holder| holder.name.clone()).collect();
         if !stale.is_empty() {
             return Err(Error::OldCaInUse(stale));
@@ -369,9 +366,10 @@ impl Authority {
     /// The name is unknown, or a file cannot be read.
     pub fn read_directory(&self, name: &str) -> Result<Vec<(&'static str, String)>, Error> {
         let (_lock, record) = self.lock()?;
-        let role = record.holders[record.find(name)?].role;
+        let holder = &record.holders[record.find(name)?];
+        self.check_is_here(&record, holder)?;
+        let (role, dir) = (holder.role, self.directory_of(holder));
         let (key, certificate) = files::key_and_certificate(role);
-        let dir = self.directory(name);
         let all = [CA_CERT, CA_CRL, certificate, key].into_iter();
         let all = all.chain(role.is_process().then_some(POLICY));
         all.map(|file| Ok((file, files::read(&dir.join(file))?))).collect()
@@ -424,9 +422,21 @@ impl Authority {
         Ok((lock, Record::load(&self.ca_dir())?))
     }
 
+    fn lock_unshared(&self) -> Result<(File, Record), Error> {
+        Some(self.lock()?).filter(|(_, record)| record.shared.is_none()).ok_or(Error::Shared)
+    }
+
+    /// The CA that signs for processes.
     pub(crate) fn signer(&self, record: &Record) -> Result<Signer, Error> {
-        let ca = record.cas.iter().find(|ca| ca.id == record.signer);
-        Signer::load(&self.ca_dir(), ca.ok_or_else(|| Error::Missing(self.dir.clone()))?)
+        self.signer_for(record, Role::Node)
+    }
+
+    pub(crate) fn signer_for(&self, record: &Record, role: Role) -> Result<Signer, Error> {
+        let ca = record.cas.iter().find(|ca| ca.id == record.signer_of(role));
+        let ca = ca.ok_or_else(|| Error::Missing(self.dir.clone()))?;
+        let mut signer = Signer::load(&self.ca_dir(), ca)?;
+        signer.records_keys = record.shared.is_some();
+        Ok(signer)
     }
 
     /// The operator edits the policy files, so a new process gets a copy of an existing one.
@@ -436,22 +446,27 @@ impl Authority {
     }
 
     /// The texts of `ca-cert.pem` and `ca-crl.pem`.
-    fn trust(&self, record: &Record) -> Result<(String, String), Error> {
+    pub(crate) fn trust(&self, record: &Record) -> Result<Trust, Error> {
         let (mut certificates, mut revocations) = (String::new(), String::new());
         for ca in &record.cas {
             certificates += &ca.certificate;
-            revocations += &Signer::load(&self.ca_dir(), ca)?.revocation_list(record)?;
+            // The only machine with the key of a next CA can die. Revocations must go on then.
+            let is_idle = record.shared.is_some()
+                && ca.id != record.signer_of(Role::Client)
+                && record.cas.first() != Some(ca);
+            if !is_idle {
+                revocations += &Signer::load(&self.ca_dir(), ca)?.revocation_list(record)?;
+            }
         }
-        Ok((certificates, revocations))
+        Ok(Trust { ca_certificates: certificates, revocation_lists: revocations })
     }
 
     /// Saves the record, and writes the CA certificates and revocation lists to all directories.
     fn save_and_publish(&self, record: &mut Record) -> Result<(), Error> {
         record.crl_number += 1;
-        let (certificates, revocations) = self.trust(record)?;
+        let trust = self.trust(record)?;
         record.save(&self.ca_dir())?;
-        let contents =
-            [Content::public(CA_CERT, &certificates), Content::public(CA_CRL, &revocations)];
+        let contents = trust_files(&trust);
         // A directory is absent if the operator has moved it to its holder. One directory that
         // fails must not keep a revocation from the others.
         let present = record.holders.iter().map(|it| self.directory(&it.name));
@@ -467,14 +482,12 @@ impl Authority {
         pairs: &[Pair],
         policy: &str,
     ) -> Result<(), Error> {
-        let (certificates, revocations) = self.trust(record)?;
+        let trust = self.trust(record)?;
         for pair in pairs {
             let holder = &record.holders[pair.holder];
-            let dir = self.directory(&holder.name);
+            let dir = self.directory_of(holder);
             let (key_file, certificate_file) = files::key_and_certificate(holder.role);
             let mut contents = vec![
-                Content::public(CA_CERT, &certificates),
-                Content::public(CA_CRL, &revocations),
                 Content::secret(key_file, &pair.key),
                 Content::public(certificate_file, &pair.certificate),
             ];
@@ -482,6 +495,12 @@ impl Authority {
                 contents.insert(0, Content::public(POLICY, policy));
             }
             files::create_directory(&dir, 0o755)?;
+            // A shared record is only a copy, so the directory may know of more revocations.
+            if record.shared.is_some() {
+                install_trust(&dir, &trust)?;
+            } else {
+                contents.splice(..0, trust_files(&trust));
+            }
             files::replace(&dir, &contents)?;
         }
         files::sync(&self.dir)
@@ -504,7 +523,7 @@ impl Authority {
             expires_at: issued.not_after,
             revoked_at: issued.revoked_at,
             superseded: position + 1 < holder.certificates.len(),
-            directory: self.directory(&holder.name),
+            directory: self.directory_of(holder),
         }
     }
 }

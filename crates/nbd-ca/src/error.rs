@@ -35,6 +35,13 @@ pub enum Error {
     NoChange,
     #[error("the old CA is still needed for the certificates of {}", .0.join(", "))]
     OldCaInUse(Vec<String>),
+    #[error("the cluster holds the record of this CA, so the change needs a control API")]
+    Shared,
+    #[error("the invitation {0}: get a new one with `nbdctl invite`")]
+    Uninvited(&'static str),
+    /// The state of a shared record forbids the change. The text ends with the remedy.
+    #[error("{0}")]
+    Refused(String),
     #[error("the CA has expired")]
     CaExpired,
     #[error("{} is damaged: {reason}; restore it from a backup", .path.display())]

@@ -47,6 +47,13 @@ pub(crate) fn create_directory(dir: &Path, mode: u32) -> Result<(), Error> {
     parents.and_then(|()| create(dir, mode)).map_err(Error::io("create", dir))
 }
 
+/// Creates a directory that the owner of its parent can use.
+pub(crate) fn create_child(dir: &Path, mode: u32) -> Result<(), Error> {
+    create_directory(dir, mode)?;
+    let parent = dir.join("..");
+    copy_owner(&parent, dir).and_then(|()| sync(&parent))
+}
+
 /// Gives `path` the owner of `dir`. Only root may do that, so for other users nothing changes.
 pub(crate) fn copy_owner(dir: &Path, path: &Path) -> Result<(), Error> {
     let owner = fs::metadata(dir).map_err(Error::io("read", dir))?;

@@ -14,28 +14,43 @@
 //! Each call locks the directory and reads the record, so several processes may share a CA. A call
 //! saves the record before it writes a certificate. After a crash, no certificate therefore exists
 //! that the CA cannot revoke, and [`Authority::renew`] writes all missing files. All calls block.
+//!
+//! A cluster can hold the record in its map. The record is then *shared*: control APIs change it as
+//! an [`AccessRecord`], and `state.toml` is a copy. [`Applicant`] is the side of one who joins.
 
+mod addresses;
+mod applicant;
 mod authority;
+mod digest;
 mod error;
 mod files;
+mod join_token;
 mod limits;
 mod names;
 mod policy;
 mod record;
 mod renewal;
 mod role;
+mod shared;
 mod signer;
 #[cfg(test)]
 mod tests;
+mod trust;
 mod validity;
 
 pub use nbd_tls::Mode;
 
+pub use self::addresses::Addresses;
+pub use self::applicant::Applicant;
 pub use self::authority::{Authority, BALANCER, CONTROL, Certificate, Issuer, Node, Setup};
+pub use self::digest::{Digest, new_secret};
 pub use self::error::Error;
+pub use self::join_token::{InvalidToken, JoinToken};
 pub use self::limits::{DAYS_DEFAULT, DAYS_MAX};
-pub use self::names::canonical_host;
+pub use self::names::{canonical_host, check_cluster};
 pub use self::policy::Policy;
 pub use self::renewal::RenewalRequest;
 pub use self::role::Role;
+pub use self::shared::{AccessRecord, ROOT, check_machine};
+pub use self::trust::install_trust;
 pub use self::validity::Validity;

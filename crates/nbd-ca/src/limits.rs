@@ -26,3 +26,17 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Certificates that one name may get by request within a day. Each one stays in the record, so a
 /// faulty process must not renew in a loop. All load balancers share one name.
 pub(crate) const RENEWALS_PER_DAY_MAX: usize = 200;
+
+/// A client's certificate renews itself until its name has this many newer ones. Then no client
+/// can fill a shared record.
+pub(crate) const CLIENT_RENEWALS_MAX: usize = 20;
+
+/// The room for a shared record and its revocation lists in the cluster map.
+pub(crate) const SHARED_BYTES_MAX: usize = 512 << 10;
+
+/// New names and tokens stop here. The rest is for the renewals and machines of later years.
+pub(crate) const SHARED_NEW_BYTES_MAX: usize = SHARED_BYTES_MAX / 8 * 3;
+
+/// Superseded certificates stay for this long after they expire, because a connection can outlive
+/// its certificate. Removed tokens stay as long, for machines that have missed the removal.
+pub(crate) const KEPT_FOR: SignedDuration = SignedDuration::from_hours(365 * 24);

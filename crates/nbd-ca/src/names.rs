@@ -9,7 +9,8 @@ use crate::limits::{DNS_LABEL_BYTES_MAX, DNS_NAME_BYTES_MAX, NAME_BYTES_MAX};
 /// The domain under which callers verify nodes. No name server knows it.
 const INTERNAL_DOMAIN: &str = "cinderblock.internal";
 
-pub(crate) fn check_cluster(name: &str) -> Result<(), Error> {
+/// Fails unless certificates can contain this name of a cluster.
+pub fn check_cluster(name: &str) -> Result<(), Error> {
     common_name(name).map_err(invalid("cluster name", name))
 }
 
@@ -79,6 +80,6 @@ fn dns_name(name: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn invalid(what: &'static str, name: &str) -> impl FnOnce(&'static str) -> Error {
+pub(crate) fn invalid(what: &'static str, name: &str) -> impl FnOnce(&'static str) -> Error {
     move |reason| Error::InvalidName { what, name: name.to_owned(), reason }
 }

@@ -1,8 +1,9 @@
 //! The CA's record of its own certificates and of all that it has issued: `ca/state.toml`.
 //!
-//! The record contains no key. It forgets no certificate, because a connection can outlive its
+//! The record contains no key. It keeps expired certificates, because a connection can outlive its
 //! certificate, and a revocation must still end that connection.
 
+use std::ops::Range;
 use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
@@ -11,12 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{self, Content};
 use crate::limits::{DAY, DAYS_DEFAULT};
-use crate::{Error, Role, names};
+use crate::shared::{Shared, check_unreserved};
+use crate::{Digest, Error, Role, names};
 
 pub(crate) const FILE: &str = "state.toml";
 
 /// Unknown keys are refused, because saving the record would drop what a later release has added.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Record {
     pub cluster: String,
@@ -29,9 +31,11 @@ pub(crate) struct Record {
     /// One CA, or the old and the next one during a change.
     pub cas: Vec<Ca>,
     pub holders: Vec<Holder>,
+    /// Set if the cluster map holds the record. Earlier releases then refuse this copy.
+    pub shared: Option<Shared>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Ca {
     pub id: String,
@@ -41,7 +45,7 @@ pub(crate) struct Ca {
 }
 
 /// A process, person or machine with a name.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Holder {
     pub name: String,
@@ -49,11 +53,13 @@ pub(crate) struct Holder {
     /// Earlier releases refuse a record with this key, so they cannot renew a client without it.
     pub project: Option<Project>,
     pub hosts: Vec<String>,
+    /// Set if `init` or `join` has set the holder up.
+    pub enrolment: Option<Enrolment>,
     /// Oldest first. A saved holder has at least one.
     pub certificates: Vec<Issued>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Issued {
     /// In lowercase hexadecimal.
@@ -63,16 +69,34 @@ pub(crate) struct Issued {
     pub issued_at: Timestamp,
     pub not_after: Timestamp,
     pub revoked_at: Option<Timestamp>,
+    /// Of the public key; only in a shared record. A stolen CA can forge all other fields.
+    pub key: Option<Digest>,
+}
+
+/// Both fields are empty for a client.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Enrolment {
+    pub machine: Option<String>,
+    /// Where clients reach this load balancer or control API.
+    pub address: Option<String>,
 }
 
 impl Record {
     pub(crate) fn load(ca_dir: &Path) -> Result<Self, Error> {
         let path = ca_dir.join(FILE);
-        let damaged = |reason: String| Error::Damaged { path: path.clone(), reason };
-        let record: Self = toml::from_str(&files::read(&path)?)
-            .map_err(|error| damaged(error.message().to_owned()))?;
+        Self::parse(&files::read(&path)?, &path)
+    }
+
+    pub(crate) fn parse(text: &str, path: &Path) -> Result<Self, Error> {
+        let damaged = |reason: String| Error::Damaged { path: path.to_owned(), reason };
+        let record: Self =
+            toml::from_str(text).map_err(|error| damaged(error.message().to_owned()))?;
         if !record.has_ca(&record.signer) {
             return Err(damaged("it lacks the CA that signs".to_owned()));
+        }
+        if !record.cas.iter().all(|ca| ca.id.bytes().all(|byte| byte.is_ascii_alphanumeric())) {
+            return Err(damaged("a CA has an invalid ID".to_owned()));
         }
         for holder in &record.holders {
             names::check_holder(&holder.name).map_err(|error| damaged(error.to_string()))?;
@@ -84,8 +108,40 @@ impl Record {
     }
 
     pub(crate) fn save(&self, ca_dir: &Path) -> Result<(), Error> {
-        let text = toml::to_string(self).map_err(Error::signing)?;
-        files::replace(ca_dir, &[Content::secret(FILE, &text)])
+        files::replace(ca_dir, &[Content::secret(FILE, &self.text()?)])
+    }
+
+    pub(crate) fn text(&self) -> Result<String, Error> {
+        toml::to_string(self).map_err(Error::signing)
+    }
+
+    /// A record without holders, whose only CA is `ca`.
+    pub(crate) fn new(cluster: &str, hosts: &[String], ca: &Ca) -> Self {
+        Self {
+            cluster: cluster.to_owned(),
+            hosts: hosts.to_vec(),
+            crl_number: 1,
+            signer: ca.id.clone(),
+            cas: vec![ca.clone()],
+            holders: Vec::new(),
+            shared: None,
+        }
+    }
+
+    /// The ID of the CA that signs for `role`. In a rotation, clients change before processes.
+    pub(crate) fn signer_of(&self, role: Role) -> &str {
+        let is_early =
+            !role.is_process() && self.shared.as_ref().is_some_and(Shared::moves_clients);
+        self.cas.last().filter(|_| is_early).map_or(&self.signer, |next| &next.id)
+    }
+
+    /// The position of a holder, and those of all its certificates or of the one with this number.
+    pub(crate) fn select(&self, name_or_serial: &str) -> Result<(usize, Range<usize>), Error> {
+        if let Ok(index) = self.find(name_or_serial) {
+            return Ok((index, 0..self.holders[index].certificates.len()));
+        }
+        let (index, position) = self.find_serial(name_or_serial)?;
+        Ok((index, position..position + 1))
     }
 
     pub(crate) fn has_ca(&self, id: &str) -> bool {
@@ -116,6 +172,9 @@ impl Record {
         name: &str,
     ) -> Result<usize, Error> {
         names::check_holder(name)?;
+        if self.shared.is_some() && self.find(name).is_err() {
+            check_unreserved(name)?;
+        }
         let same = |holder: &Holder| holder.name.eq_ignore_ascii_case(name);
         let name = name.to_owned();
         let Some(index) = self.holders.iter().position(same) else {
@@ -124,6 +183,7 @@ impl Record {
                 role,
                 project,
                 hosts: Vec::new(),
+                enrolment: None,
                 certificates: Vec::new(),
             });
             return Ok(self.holders.len() - 1);
@@ -138,11 +198,22 @@ impl Record {
         if holder.role != role || !holder.is_revoked() {
             return Err(Error::NameTaken { name, role: holder.role });
         }
+        self.holders[index].enrolment = None;
         Ok(index)
     }
 }
 
 impl Holder {
+    pub(crate) fn machine(&self) -> Option<&str> {
+        self.enrolment.as_ref()?.machine.as_deref()
+    }
+
+    /// Whether the holder needs this CA. After a revocation, it may use an earlier certificate.
+    pub(crate) fn depends_on(&self, ca: &str) -> bool {
+        let in_use = self.certificates.iter().rfind(|issued| issued.revoked_at.is_none());
+        in_use.is_some_and(|issued| issued.ca == ca)
+    }
+
     pub(crate) fn is_revoked(&self) -> bool {
         self.certificates.last().is_some_and(|newest| newest.revoked_at.is_some())
     }

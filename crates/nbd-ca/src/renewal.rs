@@ -7,7 +7,7 @@ use nbd_planted::{Fault, is_planted};
 use rcgen::{CertificateParams, CertificateSigningRequestParams, DnType, DnValue, KeyPair};
 
 use crate::files::{self, Content};
-use crate::limits::{DAY, RENEWALS_PER_DAY_MAX, REQUEST_BYTES_MAX};
+use crate::limits::{CLIENT_RENEWALS_MAX, DAY, RENEWALS_PER_DAY_MAX, REQUEST_BYTES_MAX};
 use crate::record::{Holder, Issued, Record};
 use crate::validity::now;
 use crate::{Authority, Error, Role, Validity, signer};
@@ -22,7 +22,10 @@ impl RenewalRequest {
     /// # Errors
     /// The system provides no random numbers.
     pub fn new() -> Result<Self, Error> {
-        let key = signer::new_key()?;
+        Self::of(signer::new_key()?)
+    }
+
+    pub(crate) fn of(key: KeyPair) -> Result<Self, Error> {
         let request = CertificateParams::default().serialize_request(&key);
         let pem = request.and_then(|request| request.pem()).map_err(Error::signing)?;
         Ok(Self { key, pem })
@@ -39,10 +42,24 @@ impl RenewalRequest {
     /// # Errors
     /// `certificate` does not belong to the key, or `dir` is not writable.
     pub fn install(&self, dir: &Path, certificate: &str) -> Result<(), Error> {
+        self.install_as(Role::Node, dir, certificate)
+    }
+
+    /// Like [`install`](Self::install), for the directory of a client.
+    pub fn install_client(&self, dir: &Path, certificate: &str) -> Result<(), Error> {
+        self.install_as(Role::Client, dir, certificate)
+    }
+
+    pub(crate) fn install_as(
+        &self,
+        role: Role,
+        dir: &Path,
+        certificate: &str,
+    ) -> Result<(), Error> {
         if !signer::certifies(certificate, &self.key) {
             return Err(Error::signing("the answer is no certificate for the new key"));
         }
-        let (key_file, certificate_file) = files::key_and_certificate(Role::Node);
+        let (key_file, certificate_file) = files::key_and_certificate(role);
         let key = self.key.serialize_pem();
         // Several load balancers can share a directory, and must not mix their pairs.
         let _lock = files::lock(dir)?;
@@ -68,9 +85,7 @@ impl Authority {
     /// The holder of `serial` may not renew, or the CA's files fail.
     pub fn check_renewal(&self, serial: &str) -> Result<(), Error> {
         let (_lock, record) = self.lock()?;
-        let (index, position) = record.find_serial(serial)?;
-        let holder = &record.holders[index];
-        check_renewable(&record, holder, &holder.certificates[position])?;
+        find_renewable(&record, serial)?;
         self.signer(&record)?;
         files::check_writable(&self.ca_dir())
     }
@@ -85,17 +100,21 @@ impl Authority {
     /// [`Error::InvalidRequest`] for a malformed request. [`Error::Unknown`], [`Error::Revoked`] or
     /// [`Error::NotRenewable`] if the sender may not renew. Other errors concern the CA's files.
     pub fn sign_renewal(&self, serial: &str, request: &str) -> Result<String, Error> {
-        if request.len() > REQUEST_BYTES_MAX {
-            return Err(Error::InvalidRequest(format!("it exceeds {REQUEST_BYTES_MAX} bytes")));
-        }
-        let request = CertificateSigningRequestParams::from_pem(request)
-            .map_err(|error| Error::InvalidRequest(error.to_string()))?;
+        let request = parse_request(request)?;
         let (_lock, mut record) = self.lock()?;
-        let (index, position) = record.find_serial(serial)?;
-        let holder = &record.holders[index];
-        check_renewable(&record, holder, &holder.certificates[position])?;
+        let certificate = self.renew_in(&mut record, serial, &request)?;
+        record.save(&self.ca_dir())?;
+        Ok(certificate)
+    }
 
-        let signer = self.signer(&record)?;
+    pub(crate) fn renew_in(
+        &self,
+        record: &mut Record,
+        serial: &str,
+        request: &CertificateSigningRequestParams,
+    ) -> Result<String, Error> {
+        let index = find_renewable(record, serial)?;
+        let signer = self.signer_for(record, record.holders[index].role)?;
         let holder = &mut record.holders[index];
         if is_planted(Fault::RenewalChangesName)
             && let Some(DnValue::Utf8String(name)) =
@@ -104,20 +123,41 @@ impl Authority {
             holder.name.clone_from(name);
         }
         let validity = Validity::starting(now(), holder.lifetime());
-        let certificate = signer.certify(&record.cluster, holder, &request.public_key, validity)?;
-        record.save(&self.ca_dir())?;
-        Ok(certificate)
+        signer.certify(&record.cluster, holder, &request.public_key, validity)
     }
 }
 
-fn check_renewable(record: &Record, holder: &Holder, presented: &Issued) -> Result<(), Error> {
+pub(crate) fn parse_request(pem: &str) -> Result<CertificateSigningRequestParams, Error> {
+    if pem.len() > REQUEST_BYTES_MAX {
+        return Err(Error::InvalidRequest(format!("it exceeds {REQUEST_BYTES_MAX} bytes")));
+    }
+    CertificateSigningRequestParams::from_pem(pem)
+        .map_err(|error| Error::InvalidRequest(error.to_string()))
+}
+
+/// Whether half of the lifetime has passed, or another CA signs now. A client may run seldom, so
+/// it renews earlier than a process.
+fn is_due(record: &Record, holder: &Holder, issued: &Issued) -> bool {
+    let half = issued.not_after.duration_since(issued.issued_at) / 2;
+    issued.ca != record.signer_of(holder.role) || issued.not_after.duration_since(now()) <= half
+}
+
+/// The position of the holder of `serial`, if that certificate may renew itself now.
+pub(crate) fn find_renewable(record: &Record, serial: &str) -> Result<usize, Error> {
+    let (index, position) = record.find_serial(serial)?;
+    let holder = &record.holders[index];
+    let (presented, is_client) = (&holder.certificates[position], !holder.role.is_process());
     if presented.revoked_at.is_some() || holder.is_revoked() {
         return Err(Error::Revoked(holder.name.clone()));
     }
     let now = now();
     let recent = holder.certificates.iter().filter(|issued| issued.issued_at > now - DAY);
-    let reason = if !holder.role.is_process() {
-        "only processes renew their own certificates"
+    let reason = if is_client && holder.enrolment.is_none() {
+        "only processes, and clients that have joined, renew their own certificates"
+    } else if is_client && !is_due(record, holder, presented) {
+        "it is not due yet"
+    } else if is_client && holder.certificates.len() - position > CLIENT_RENEWALS_MAX {
+        "it was renewed too often"
     } else if presented.not_after < now {
         "it has expired"
     } else if !record.has_ca(&presented.ca) {
@@ -125,7 +165,7 @@ fn check_renewable(record: &Record, holder: &Holder, presented: &Issued) -> Resu
     } else if recent.count() >= RENEWALS_PER_DAY_MAX {
         "it was renewed too often within a day"
     } else {
-        return Ok(());
+        return Ok(index);
     };
     Err(Error::NotRenewable { name: holder.name.clone(), reason })
 }

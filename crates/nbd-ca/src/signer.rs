@@ -15,11 +15,16 @@ use crate::files::{self, Content};
 use crate::limits::{BACKDATING_MAX, DAYS_MAX};
 use crate::record::{Ca, Holder, Issued, Record};
 use crate::validity::now;
-use crate::{Error, Role, Validity};
+use crate::{Digest, Error, Role, Validity};
+
+/// The common name of each CA begins so.
+pub(crate) const CA_NAME: &str = "Cinderblock CA";
 
 /// A CA with its key.
 pub(crate) struct Signer {
     pub ca: Ca,
+    /// Only for a shared record, because earlier releases refuse the field.
+    pub records_keys: bool,
     issuer: rcgen::Issuer<'static, KeyPair>,
 }
 
@@ -31,7 +36,7 @@ impl Signer {
         let validity = Validity::days(DAYS_MAX);
         let mut params = CertificateParams::default();
         // TLS libraries find a CA and its revocation list by name, so each CA has its own.
-        params.distinguished_name = subject("cinderblock", &format!("Cinderblock CA {id}"));
+        params.distinguished_name = subject("cinderblock", &format!("{CA_NAME} {id}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(serial_number(new_serial()));
@@ -39,7 +44,7 @@ impl Signer {
         params.not_after = date(validity.not_after)?;
         let certificate = params.self_signed(&key).map_err(Error::signing)?.pem();
         let ca = Ca { id, not_after: validity.not_after, certificate };
-        Ok(Self { ca, issuer: rcgen::Issuer::new(params, key) })
+        Ok(Self { ca, records_keys: false, issuer: rcgen::Issuer::new(params, key) })
     }
 
     pub(crate) fn load(ca_dir: &Path, ca: &Ca) -> Result<Self, Error> {
@@ -51,7 +56,7 @@ impl Signer {
             return Err(damaged("the key does not match the CA's certificate"));
         }
         let issuer = rcgen::Issuer::from_ca_cert_pem(&ca.certificate, key);
-        Ok(Self { ca: ca.clone(), issuer: issuer.map_err(Error::signing)? })
+        Ok(Self { ca: ca.clone(), records_keys: false, issuer: issuer.map_err(Error::signing)? })
     }
 
     pub(crate) fn save_key(&self, ca_dir: &Path) -> Result<(), Error> {
@@ -71,6 +76,28 @@ impl Signer {
         if self.ca.not_after <= issued_at {
             return Err(Error::CaExpired);
         }
+        let issued = Issued {
+            serial: format!("{:032x}", new_serial()),
+            ca: self.ca.id.clone(),
+            issued_at,
+            not_after: validity.not_after.min(self.ca.not_after),
+            revoked_at: None,
+            key: self.records_keys.then(|| key_digest(key)),
+        };
+        let certificate = self.sign(cluster, holder, key, &issued, validity.not_before)?;
+        holder.certificates.push(issued);
+        Ok(certificate)
+    }
+
+    /// Makes the certificate that `issued` describes.
+    pub(crate) fn sign(
+        &self,
+        cluster: &str,
+        holder: &Holder,
+        key: &impl PublicKeyData,
+        issued: &Issued,
+        not_before: Timestamp,
+    ) -> Result<String, Error> {
         let mut hosts = holder.hosts.clone();
         if holder.role == Role::Node {
             hosts.extend([node_dns_name(&holder.name, cluster), any_node_dns_name(cluster)]);
@@ -92,31 +119,22 @@ impl Signer {
         if holder.role.is_process() {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let serial = new_serial();
-        let not_after = validity.not_after.min(self.ca.not_after);
-        params.serial_number = Some(serial_number(serial));
-        params.not_before = date(validity.not_before)?;
-        params.not_after = date(not_after)?;
-        let certificate = params.signed_by(key, &self.issuer).map_err(Error::signing)?;
-        holder.certificates.push(Issued {
-            serial: format!("{serial:032x}"),
-            ca: self.ca.id.clone(),
-            issued_at,
-            not_after,
-            revoked_at: None,
-        });
-        Ok(certificate.pem())
+        params.serial_number = Some(serial_of(issued)?);
+        params.not_before = date(not_before)?;
+        params.not_after = date(issued.not_after)?;
+        Ok(params.signed_by(key, &self.issuer).map_err(Error::signing)?.pem())
     }
 
     /// Returns this CA's revocation list in PEM format.
     pub(crate) fn revocation_list(&self, record: &Record) -> Result<String, Error> {
         let mut revoked_certs = Vec::new();
         let all = record.holders.iter().flat_map(|holder| &holder.certificates);
-        for issued in all.filter(|issued| issued.ca == self.ca.id) {
+        // Connections outlive a rotation, so the oldest CA also speaks for the retired ones.
+        let inherits = record.shared.is_some() && record.cas.first() == Some(&self.ca);
+        for issued in all.filter(|it| it.ca == self.ca.id || (inherits && !record.has_ca(&it.ca))) {
             let Some(revoked_at) = issued.revoked_at else { continue };
-            let serial = u128::from_str_radix(&issued.serial, 16).map_err(Error::signing)?;
             revoked_certs.push(RevokedCertParams {
-                serial_number: serial_number(serial),
+                serial_number: serial_of(issued)?,
                 revocation_time: date(revoked_at)?,
                 reason_code: None,
                 invalidity_date: None,
@@ -154,11 +172,26 @@ pub(crate) fn serial(certificate: &str) -> Option<String> {
     Some(pem.parse_x509().ok()?.raw_serial_as_string())
 }
 
+/// The facts of the first certificate in `pem`.
+pub(crate) fn parse(pem: &str) -> Option<nbd_tls::Certificate> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
+    nbd_tls::Certificate::from_der(&pem.contents)
+}
+
+pub(crate) fn key_digest(key: &impl PublicKeyData) -> Digest {
+    Digest::of(&key.subject_public_key_info())
+}
+
+pub(crate) fn certified_key(certificate: &nbd_tls::Certificate) -> Option<Digest> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(&certificate.der).ok()?;
+    Some(Digest::of(parsed.public_key().raw))
+}
+
 pub(crate) fn key_path(ca_dir: &Path, ca: &Ca) -> PathBuf {
     ca_dir.join(key_name(ca))
 }
 
-fn key_name(ca: &Ca) -> String {
+pub(crate) fn key_name(ca: &Ca) -> String {
     format!("key-{}.pem", ca.id)
 }
 
@@ -173,6 +206,10 @@ fn subject(organization: &str, name: &str) -> DistinguishedName {
 /// same 32 digits.
 fn new_serial() -> u128 {
     (rand::random::<u128>() >> 2) | (1 << 126)
+}
+
+fn serial_of(issued: &Issued) -> Result<SerialNumber, Error> {
+    u128::from_str_radix(&issued.serial, 16).map(serial_number).map_err(Error::signing)
 }
 
 fn serial_number(serial: u128) -> SerialNumber {

@@ -1,0 +1,126 @@
+//! The record that the cluster map holds.
+//!
+//! A control API changes its own copy in memory, and the leader of shard 0 accepts the result if no
+//! other change came first. Only then may the control API answer. Otherwise it starts again, so
+//! each change must also cope with a record that has it already.
+//!
+//! - `invitations`, `enrolment`: who may join, and the join.
+//! - `machines`: the four holders of a machine.
+//! - `tokens`, `certificates`: bearer tokens; renewal and revocation.
+//! - `rotation`: the change of the CA.
+//! - `copy`, `merge`: the copy on each machine, and what the cluster takes from it.
+
+mod certificates;
+mod copy;
+mod enrolment;
+mod invitations;
+mod machines;
+mod merge;
+mod rotation;
+#[cfg(test)]
+mod tests;
+mod tokens;
+
+use nbd_api::enrolment::Trust;
+use serde::{Deserialize, Serialize};
+
+use self::invitations::Invited;
+pub(crate) use self::machines::{MACHINE_ROLES, check_unreserved, machine_directory};
+pub use self::machines::{ROOT, check_machine};
+use self::tokens::Token;
+use crate::limits::{DAY, KEPT_FOR, SHARED_BYTES_MAX, SHARED_NEW_BYTES_MAX};
+use crate::record::{Issued, Record};
+use crate::validity::now;
+use crate::{Authority, Error};
+
+/// Upper bounds for the line with the time of a revocation, and for an entry of a list.
+const TIME_BYTES: usize = 36;
+const LIST_ENTRY_BYTES: usize = 56;
+
+/// For two CAs with their empty lists, and the marks of the last removed nodes.
+const SPARE_BYTES: usize = 16 << 10;
+
+/// The certificates, tokens and invitations of a cluster. It holds no key and no secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AccessRecord(pub(crate) Record);
+
+/// What only a shared record has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Shared {
+    /// The steps of all rotations so far.
+    rotation_steps: u64,
+    /// The addresses of the control API that had the CA before the cluster adopted it.
+    adopted_api: Vec<String>,
+    /// The data directories of the removed nodes whose certificates are dealt with.
+    removals: Vec<String>,
+    tokens: Vec<Token>,
+    invitations: Vec<Invited>,
+}
+
+impl AccessRecord {
+    /// Reads the result of [`text`](Self::text).
+    pub fn parse(text: &str) -> Result<Self, Error> {
+        let mut record = Record::parse(text, "the access record".as_ref())?;
+        record.shared.get_or_insert_default();
+        Ok(Self(record))
+    }
+
+    pub fn text(&self) -> Result<String, Error> {
+        self.0.text()
+    }
+
+    /// Rises with each change that all processes must confirm.
+    #[must_use]
+    pub const fn revocation_number(&self) -> u64 {
+        self.0.crl_number
+    }
+
+    /// Signs the revocation lists.
+    pub fn trust(&self, ca: &Authority) -> Result<Trust, Error> {
+        ca.trust(&self.0)
+    }
+
+    /// Drops what nobody can use any more. Revocations stay.
+    pub fn prune(&mut self) {
+        for holder in &mut self.0.holders {
+            let newest = holder.certificates.pop();
+            holder.certificates.retain(|issued| !is_forgotten(issued));
+            holder.certificates.extend(newest);
+        }
+        let (now, Shared { tokens, invitations, .. }) = (now(), self.shared_mut());
+        tokens.retain(|token| token.removed_at.is_none_or(|time| time > now - KEPT_FOR));
+        // For a day, a late join learns that its invitation has expired.
+        invitations.retain(|invited| invited.expires > now - DAY);
+    }
+
+    /// Fails unless the record would still fit after the revocation of all that it holds.
+    fn check_room(&self, bytes_max: usize) -> Result<(), Error> {
+        let all = || self.0.holders.iter().flat_map(|holder| &holder.certificates);
+        let revocable = all().filter(|it| it.revoked_at.is_none()).count() + self.tokens().len();
+        let reserved = SPARE_BYTES + all().count() * LIST_ENTRY_BYTES + revocable * TIME_BYTES;
+        if self.text()?.len() + reserved > bytes_max {
+            return Err(Error::Refused(
+                "the cluster's record of certificates and tokens is full: share the existing ones"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_room_for_new(&self, is_machine: bool) -> Result<(), Error> {
+        self.check_room(if is_machine { SHARED_BYTES_MAX } else { SHARED_NEW_BYTES_MAX })
+    }
+
+    fn shared(&self) -> &Shared {
+        self.0.shared.as_ref().expect("each constructor sets it")
+    }
+
+    fn shared_mut(&mut self) -> &mut Shared {
+        self.0.shared.get_or_insert_default()
+    }
+}
+
+fn is_forgotten(issued: &Issued) -> bool {
+    issued.revoked_at.is_none() && issued.not_after < now() - KEPT_FOR
+}

@@ -1,0 +1,267 @@
+//! Tests of a shared record. A variable stands for the cluster map; all files are real.
+
+use std::path::Path;
+
+use nbd_api::access::{RotationStep, TokenRole};
+use nbd_api::enrolment::InvitationKind::{self, Admin, Client, Machine};
+use nbd_api::enrolment::{CreateInvitation, Enrol, Enrolled, NewMachine};
+use nbd_planted::{Fault, plant};
+use nbd_tls::Tls;
+use tempfile::TempDir;
+
+use crate::limits::{DAY, SHARED_BYTES_MAX};
+use crate::validity::now;
+use crate::*;
+
+struct Cluster {
+    dir: TempDir,
+    ca: Authority,
+    record: AccessRecord,
+}
+
+fn machine(name: &str) -> NewMachine {
+    let (nbd, api) = (format!("{name}:1"), format!("{name}:2"));
+    NewMachine { name: name.into(), hosts: vec![name.into()], nbd, api, level_max: 7 }
+}
+
+fn wish(kind: InvitationKind, name: Option<&str>) -> CreateInvitation {
+    let name = name.map(str::to_owned);
+    CreateInvitation { kind, name, project: None, seconds: None, uses: None, replace: false }
+}
+
+fn certificate(dir: &Path) -> nbd_tls::Certificate {
+    Tls::open_client(dir).unwrap().certificate().unwrap()
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let dir = TempDir::new().unwrap();
+        let ca = Authority::found(&dir.path().join("a"), "prod", &machine("a")).unwrap();
+        Self { record: ca.shared_copy().unwrap().unwrap(), ca, dir }
+    }
+
+    /// A failed change leaves the record as it was.
+    fn change<T>(
+        &mut self,
+        change: impl FnOnce(&mut AccessRecord, &Authority) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut draft = self.record.clone();
+        let answer = change(&mut draft, &self.ca)?;
+        self.record = AccessRecord::parse(&draft.text()?)?;
+        Ok(answer)
+    }
+
+    fn invite(&mut self, wish: &CreateInvitation) -> Result<JoinToken, Error> {
+        let (kind, addresses, secret) = (wish.kind, vec!["a:2".into()], rand::random());
+        let token = JoinToken { kind, cluster_id: [1; 16], addresses, pin: [0; 32], secret };
+        Ok(self.change(|record, _| record.invite(wish, token))?.token.0.parse().unwrap())
+    }
+
+    fn join(
+        &mut self,
+        token: &JoinToken,
+        dir: &str,
+        name: Option<&str>,
+    ) -> Result<Enrolled, Error> {
+        let kind = if name.is_some() { Machine } else { Client };
+        let applicant = Applicant::open(&self.dir.path().join(dir), kind)?;
+        let (secret, requests) = (token.secret_text(), applicant.requests());
+        let request = Enrol { secret, requests, machine: name.map(machine) };
+        let answer = self.change(|record, ca| record.enrol(ca, &request))?;
+        applicant.install(&answer, request.machine.as_ref())?;
+        Ok(answer)
+    }
+
+    fn add(&mut self, kind: InvitationKind, name: &str) -> std::path::PathBuf {
+        let token = self.invite(&wish(kind, Some(name))).unwrap();
+        self.join(&token, name, (kind == Machine).then_some(name)).unwrap();
+        self.dir.path().join(name)
+    }
+}
+
+#[test]
+fn each_cut_or_changed_token_is_refused() {
+    let token = Cluster::new().invite(&wish(Machine, None)).unwrap();
+    let text = token.text().0;
+    let pasted = format!("\u{feff} nbdctl join {}\r\n {}\n", &text[..50], &text[50..]);
+    assert_eq!(pasted.parse(), Ok(token));
+    for at in 0..text.len() {
+        let other = if &text[at..=at] == "A" { "B" } else { "A" };
+        assert!(text[..at].parse::<JoinToken>().is_err());
+        assert!([&text[..at], other, &text[at + 1..]].concat().parse::<JoinToken>().is_err());
+    }
+}
+
+#[test]
+fn the_invitation_decides_and_a_repeat_costs_no_use() {
+    let mut cluster = Cluster::new();
+    let token = cluster
+        .invite(&CreateInvitation { project: Some("shop".into()), ..wish(Admin, Some("web")) })
+        .unwrap();
+    assert!(matches!(cluster.join(&token, "m", Some("web")), Err(Error::Uninvited(_))));
+    let [first, second] = [(); 2].map(|()| cluster.join(&token, "web", None).unwrap());
+    assert!(matches!(cluster.join(&token, "other", None), Err(Error::Uninvited("is used up"))));
+    let identity = certificate(&cluster.dir.path().join("web")).identity;
+    assert_eq!((identity.role, identity.project), (nbd_tls::Role::Client, "shop".parse().ok()));
+    assert_eq!((&second.machine, cluster.record.certificates().certificates.len()), (&None, 5));
+    let [first, second] = [first, second].map(|answer| answer.token.unwrap().0);
+    assert!(
+        cluster.record.find_token(&first).is_none() && cluster.record.find_token(&second).is_some()
+    );
+    let text = cluster.record.text().unwrap();
+    assert!(![&second, &token.secret_text().0, "PRIVATE"].iter().any(|it| text.contains(it)));
+
+    cluster.record.revoke("web").unwrap();
+    assert!(cluster.record.find_token(&second).is_none());
+    assert!(matches!(cluster.join(&token, "web", None), Err(Error::Uninvited(_))));
+}
+
+#[test]
+fn a_removal_revokes_a_machine_but_not_its_successor() {
+    let mut cluster = Cluster::new();
+    cluster.add(Machine, "b");
+    assert!(
+        cluster.invite(&wish(Machine, Some("b"))).unwrap_err().to_string().contains("--replace")
+    );
+    let removed = || [("b", 7, true)].into_iter();
+    assert_eq!(cluster.record.note_removals(removed()), ["b"]);
+    assert!(["b", "lb.b", "control.b", "root.b"].iter().all(|it| cluster.record.is_revoked(it)));
+    assert!(matches!(cluster.change(|record, _| record.revoke("a")), Err(Error::Refused(_))));
+    cluster.add(Machine, "b");
+    assert!(cluster.record.note_removals(removed()).is_empty());
+    assert_eq!(cluster.record.addresses().nbd, ["a:1", "b:1"]);
+}
+
+#[test]
+fn a_local_renewal_enters_the_record_but_revives_no_name() {
+    let mut cluster = Cluster::new();
+    let [b, c] = ["b", "c"].map(|name| Authority::open(&cluster.add(Machine, name)).unwrap());
+    cluster.record.revoke("c").unwrap();
+    for (ca, is_revoked) in [(b, false), (c, true)] {
+        let renewed = ca.renew(&[], &[], None).unwrap();
+        assert_eq!(renewed.len(), 4);
+        assert!(!ca.store_copy(&cluster.record).unwrap());
+        ca.merge_into(&mut cluster.record).unwrap();
+        assert!(ca.store_copy(&cluster.record).unwrap());
+        assert!(renewed.iter().all(|it| cluster.record.is_revoked(&it.serial) == is_revoked));
+        assert_eq!(
+            cluster.record.check_renewal(&certificate(&ca.directory(CONTROL))).is_err(),
+            is_revoked
+        );
+    }
+}
+
+/// Shard 0 loses two revocations. Returns whether a process that starts then still has them.
+fn a_revocation_outlives_a_recovery() -> bool {
+    let mut cluster = Cluster::new();
+    let [web, other] = ["web", "other"].map(|name| certificate(&cluster.add(Client, name)));
+    let Cluster { ca, record, .. } = &mut cluster;
+    let (secret, dir) = (new_secret(), ca.directory(BALANCER));
+    record.add_token("me", TokenRole::Admin, None, &secret).unwrap();
+    let mut recovered = record.clone();
+    record.revoke("web").unwrap();
+    assert!(record.remove_token("me") && ca.store_copy(record).unwrap());
+    install_trust(&dir, &record.trust(ca).unwrap()).unwrap();
+
+    recovered.revoke("other").unwrap();
+    install_trust(&dir, &recovered.trust(ca).unwrap()).unwrap();
+    let tls = Tls::open(&dir).unwrap();
+    ca.merge_into(&mut recovered).unwrap();
+    assert!(recovered.is_revoked("web") && recovered.find_token(&secret.0).is_none());
+    assert!(recovered.revocation_number() > record.revocation_number());
+    tls.is_revoked(&web) && tls.is_revoked(&other)
+}
+
+#[test]
+fn an_older_map_takes_no_revocation_away() {
+    assert!(a_revocation_outlives_a_recovery());
+    plant(Some(Fault::RevocationForgotten));
+    assert!(!a_revocation_outlives_a_recovery(), "the check misses the planted fault");
+    plant(None);
+}
+
+#[test]
+fn a_full_record_refuses_no_revocation() {
+    let mut cluster = Cluster::new();
+    cluster.add(Client, "web");
+    let Cluster { ca, record, .. } = &mut cluster;
+    let sample = record.0.holders[4].certificates[0].clone();
+    for step in [256, 32, 4, 1] {
+        let mut larger = record.clone();
+        while larger.check_room(SHARED_BYTES_MAX).is_ok() {
+            record.clone_from(&larger);
+            larger.0.holders[4].certificates.extend(vec![sample.clone(); step]);
+        }
+    }
+    assert!(record.clone().add_token("me", TokenRole::Admin, None, &new_secret()).is_err());
+    record.revoke("web").unwrap();
+    let trust = record.trust(ca).unwrap();
+    let bytes =
+        record.text().unwrap().len() + trust.ca_certificates.len() + trust.revocation_lists.len();
+    assert!((SHARED_BYTES_MAX * 9 / 10..SHARED_BYTES_MAX).contains(&bytes), "{bytes}");
+}
+
+#[test]
+fn a_client_renews_only_when_due_and_old_certificates_leave() {
+    let mut cluster = Cluster::new();
+    let web = certificate(&cluster.add(Client, "web"));
+    let Cluster { ca, record, .. } = &mut cluster;
+    let request = RenewalRequest::new().unwrap();
+    assert!(record.sign_renewal(ca, &web, request.pem()).is_err());
+    record.0.holders[4].certificates[0].issued_at = now() - DAY * 401;
+    record.sign_renewal(ca, &web, request.pem()).unwrap();
+    for (days, kept) in [(364, 2), (366, 1)] {
+        record.0.holders[4].certificates[0].not_after = now() - DAY * days;
+        record.prune();
+        assert_eq!(record.0.holders[4].certificates.len(), kept);
+    }
+}
+
+#[test]
+fn only_a_recorded_key_gets_the_next_ca() {
+    let mut cluster = Cluster::new();
+    let b = Authority::open(&cluster.add(Machine, "b")).unwrap();
+    let Cluster { ca, record, .. } = &mut cluster;
+    record.rotate(ca).unwrap();
+    assert!(!b.has_keys(record) && record.trust(&b).is_ok());
+    let holder = &record.0.holders[record.0.find("control.b").unwrap()];
+    let key = signer::new_key().unwrap();
+    let twin =
+        b.signer(&record.0).unwrap().sign("prod", holder, &key, &holder.certificates[0], now());
+    let twin = signer::parse(&twin.unwrap()).unwrap();
+    assert!(record.keys_for(ca, &twin).is_none() && record.check_renewal(&twin).is_err());
+    assert!(record.keys_for(ca, &certificate(&b.directory(ROOT))).is_none());
+    b.store_keys(record, &record.keys_for(ca, &certificate(&b.directory(CONTROL))).unwrap())
+        .unwrap();
+    assert!(b.has_keys(record));
+}
+
+#[test]
+fn a_rotation_moves_clients_first_and_revokes_who_stays_behind() {
+    let mut cluster = Cluster::new();
+    let web = certificate(&cluster.add(Client, "web"));
+    let Cluster { ca, record, .. } = &mut cluster;
+    let dirs = ["a", BALANCER, CONTROL, ROOT].map(|name| ca.directory(name));
+    let steps = [
+        (RotationStep::Trust, 0),
+        (RotationStep::Clients, 2),
+        (RotationStep::Processes, 3),
+        (RotationStep::None, 0),
+    ];
+    for expected in steps {
+        record.rotate(ca).unwrap();
+        assert_eq!((record.rotation_step(), record.unrotated().len()), expected);
+        for (dir, role) in dirs.iter().zip(super::MACHINE_ROLES) {
+            install_trust(dir, &record.trust(ca).unwrap()).unwrap();
+            if record.check_renewal(&certificate(dir)).unwrap_or(false) {
+                let request = RenewalRequest::new().unwrap();
+                let pem = record.sign_renewal(ca, &certificate(dir), request.pem()).unwrap();
+                request.install_as(role, dir, &pem).unwrap();
+            }
+            assert_eq!(Tls::open_client(dir).unwrap().defect(), None);
+        }
+        assert!(ca.store_copy(record).unwrap());
+    }
+    assert!(Tls::open(&dirs[0]).unwrap().is_revoked(&web), "its open connections must end");
+    assert_eq!(std::fs::read_dir(ca.ca_dir()).unwrap().count(), 2);
+}

@@ -1,0 +1,86 @@
+//! Brings the CAs and revocations of a cluster into a TLS directory.
+//!
+//! The source can be older than the directory: a stored map, or the map of a recovered shard. So no
+//! update takes a revocation away.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use nbd_api::enrolment::Trust;
+use nbd_planted::{Fault, is_planted};
+use nbd_tls::files::{CA_CERT, CA_CRL};
+use nbd_tls::pem::blocks;
+
+use crate::Error;
+use crate::files::{self, Content};
+use crate::signer::{self, CA_NAME};
+
+/// One revocation list.
+struct List {
+    pem: String,
+    /// `None` for a CA that the operator has added.
+    number: Option<u64>,
+    serials: HashSet<Vec<u8>>,
+}
+
+/// Updates `ca-cert.pem` and `ca-crl.pem`, and returns whether they have changed. The CAs and lists
+/// that an operator has added stay.
+///
+/// # Errors
+/// The directory belongs to another CA, or is not writable.
+pub fn install_trust(dir: &Path, trust: &Trust) -> Result<bool, Error> {
+    let _lock = files::lock(dir)?;
+    let read = |name| files::read(&dir.join(name)).unwrap_or_default();
+    let present = Trust { ca_certificates: read(CA_CERT), revocation_lists: read(CA_CRL) };
+    let (old, new) = (lists(&present), lists(trust));
+    let highest = |lists: &[List]| lists.iter().filter_map(|list| list.number).max();
+    let keeps_revocations = !is_planted(Fault::RevocationForgotten);
+    if keeps_revocations && highest(&new) < highest(&old) && new.iter().all(|it| it.is_in(&old)) {
+        return Ok(false);
+    }
+    let is_builtin =
+        |pem: &String| signer::parse(pem).is_some_and(|ca| ca.identity.name.starts_with(CA_NAME));
+    let [old_cas, new_cas] =
+        [&present, trust].map(|it| blocks(&it.ca_certificates).unwrap_or_default());
+    if !old_cas.is_empty() && !old_cas.iter().any(|ca| new_cas.contains(ca)) {
+        return Err(Error::Refused(format!(
+            "{} trusts no CA of the cluster: join again with `nbdctl invite --replace`",
+            dir.display()
+        )));
+    }
+    let mut next = trust.clone();
+    next.ca_certificates.extend(old_cas.into_iter().filter(|ca| !is_builtin(ca)));
+    let kept = old.into_iter().filter(|list| keeps_revocations && !list.is_in(&new));
+    next.revocation_lists.extend(kept.map(|list| list.pem));
+    if next == present {
+        return Ok(false);
+    }
+    files::replace(dir, &trust_files(&next)).map(|()| true)
+}
+
+/// The CAs come first, because a list's number confirms both files.
+pub(crate) fn trust_files(trust: &Trust) -> [Content<'_>; 2] {
+    [
+        Content::public(CA_CERT, &trust.ca_certificates),
+        Content::public(CA_CRL, &trust.revocation_lists),
+    ]
+}
+
+fn lists(trust: &Trust) -> Vec<List> {
+    let all = blocks(&trust.revocation_lists).unwrap_or_default();
+    all.into_iter().filter_map(List::parse).collect()
+}
+
+impl List {
+    fn parse(pem: String) -> Option<Self> {
+        let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
+        let (_, list) = x509_parser::parse_x509_crl(&block.contents).ok()?;
+        let number = list.crl_number().filter(|_| list.issuer().to_string().contains(CA_NAME));
+        let serials = list.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()).collect();
+        Some(Self { pem, number: number.and_then(|it| it.try_into().ok()), serials })
+    }
+
+    fn is_in(&self, others: &[Self]) -> bool {
+        self.serials.iter().all(|serial| others.iter().any(|it| it.serials.contains(serial)))
+    }
+}
