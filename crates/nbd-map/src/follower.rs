@@ -5,6 +5,7 @@
 
 mod contacts;
 mod search;
+mod trust;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -147,7 +148,12 @@ impl MapFollower {
                     pause = (pause * 2).min(PAUSE_MAX);
                 }
             };
-            tokio::join!(follow, self.search_while(is_lost), self.answer_callers());
+            tokio::join!(
+                follow,
+                self.search_while(is_lost),
+                self.answer_callers(),
+                self.keep_trust()
+            );
         })
     }
 

@@ -85,6 +85,12 @@ impl Security {
         self.0.is_some()
     }
 
+    /// The TLS directory of the process.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Tls> {
+        Some(&self.0.as_ref()?.tls)
+    }
+
     /// The policy, the certificate and the plain connections. `None` without a TLS directory.
     #[must_use]
     pub fn status(&self) -> Option<v1::TlsStatus> {
