@@ -42,8 +42,8 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use self::admission::{Admission, Connection, admit};
-pub use self::transport::Encrypted;
 use self::transport::{Acceptor, Transport};
+pub use self::transport::{Encrypted, PeerCertificate};
 use crate::tasks::{self, BoxFuture};
 
 /// Maximum concurrent connections of one HTTP server. Further connections wait in the kernel's

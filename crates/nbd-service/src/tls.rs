@@ -7,7 +7,7 @@ use std::path::Path;
 
 pub use nbd_tls::{LoadError, Tls};
 
-pub use self::renewal::RENEWAL_PATH;
+pub use self::renewal::{RENEWAL_DUE, RENEWAL_PATH, renew_client};
 use crate::Shutdown;
 
 /// The flag `--tls`.

@@ -12,7 +12,7 @@ use nbd_tls::{Mode, Tls};
 use tracing::warn;
 
 use super::log_limit::LogLimit;
-use super::{ClientAddress, Encrypted};
+use super::{ClientAddress, Encrypted, PeerCertificate};
 
 /// The paths that stay plain when TLS is required. Many probes cannot verify a certificate.
 const PLAIN_PATHS: [&str; 2] = ["/livez", "/readyz"];
@@ -27,7 +27,7 @@ pub(super) struct Connection {
     /// The address of this machine that the client has connected to.
     pub(super) local: Option<IpAddr>,
     /// Set after a TLS handshake, and thus before the first request.
-    pub(super) encrypted: Arc<OnceLock<Encrypted>>,
+    pub(super) encrypted: Arc<OnceLock<Option<PeerCertificate>>>,
 }
 
 /// The state of [`admit`].
@@ -72,8 +72,12 @@ pub(super) async fn admit(
         let client = connection.client;
         warn!(%client, omitted_lines, "a token arrived unencrypted: use HTTPS, and replace it");
     }
-    if let Some(encrypted) = connection.encrypted.get() {
-        request.extensions_mut().insert(encrypted.clone());
+    if let Some(certificate) = connection.encrypted.get() {
+        let peer = certificate.as_ref().map(|it| it.0.identity.clone());
+        request.extensions_mut().insert(Encrypted { peer });
+        if let Some(certificate) = certificate {
+            request.extensions_mut().insert(certificate.clone());
+        }
     } else if admission.requires_tls(request.uri().path()) {
         return refusal();
     }
@@ -115,7 +119,7 @@ mod tests {
         let remote = from("192.0.2.2:1");
         assert!(remote.exposes_token(&request));
         assert!(!remote.exposes_token(&Request::new(Body::empty())));
-        remote.encrypted.set(Encrypted { peer: None }).unwrap();
+        remote.encrypted.set(None).unwrap();
         assert!(!remote.exposes_token(&request));
     }
 }

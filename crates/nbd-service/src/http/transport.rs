@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use nbd_tls::{FIRST_BYTE, Identity, Mode, Port, Reason, Stream, Tls};
+use nbd_tls::{Certificate, FIRST_BYTE, Identity, Mode, Port, Reason, Stream, Tls};
 use tokio::net::TcpStream;
 use tracing::{debug, warn};
 
@@ -28,6 +28,10 @@ pub struct Encrypted {
     /// The verified owner of the client's certificate. A client need not present one.
     pub peer: Option<Identity>,
 }
+
+/// The extension of a request whose client has presented this valid certificate.
+#[derive(Debug, Clone)]
+pub struct PeerCertificate(pub Arc<Certificate>);
 
 /// Starts the transports of one server.
 #[derive(Debug)]
@@ -53,7 +57,7 @@ impl Acceptor {
         &self,
         tcp: TcpStream,
         client: SocketAddr,
-        encrypted: Arc<OnceLock<Encrypted>>,
+        encrypted: Arc<OnceLock<Option<PeerCertificate>>>,
     ) -> Transport {
         let Some(tls) = self.tls.clone().filter(|tls| tls.policy().http != Mode::Off) else {
             return Transport::Open(tcp.into());
@@ -65,7 +69,9 @@ impl Acceptor {
                 return Ok(tcp.into());
             }
             let stream = handshake(&tls, tcp, client, &refusals).await?;
-            encrypted.get_or_init(|| Encrypted { peer: stream.peer().cloned() });
+            encrypted.get_or_init(|| {
+                stream.peer_certificate().map(|it| PeerCertificate(it.clone().into()))
+            });
             Ok(stream)
         }))
     }

@@ -7,6 +7,7 @@
 //! ```
 //!
 //! Until a renewal is due, the process only checks that one would work. Health shows a failure.
+//! During a rotation of the CA, the answer to that check orders the renewal.
 //!
 //! Processes that share a directory need no coordination. The others load the new files within a
 //! second, and their renewal is then no longer due. If two renew at once, one whole pair remains.
@@ -27,6 +28,9 @@ use crate::{HumanDuration, workers};
 
 /// The route of the control API that renews a certificate.
 pub const RENEWAL_PATH: &str = "/api/v1/certificates/renew";
+
+/// The header with which the answer to a check orders a renewal.
+pub const RENEWAL_DUE: &str = "renewal-due";
 
 /// The share of a certificate's lifetime after which it is renewed. The rest covers long outages of
 /// the control API.
@@ -86,11 +90,16 @@ pub(super) async fn run(tls: Tls) -> Infallible {
             continue;
         };
         let due = own.not_before + own.lifetime().mul_f64(share);
-        if SystemTime::now() < due {
-            let pause = check_and_report(&tls, url, &mut failing_since).await;
+        if SystemTime::now() < due
+            && let Some(pause) = check_and_report(&tls, url.clone(), &mut failing_since).await
+        {
             let early = due.duration_since(SystemTime::now()).unwrap_or_default();
             retry = RETRY_MIN;
             let _ = tokio::time::timeout(early.min(pause), changes.changed()).await;
+            if tls.ca_certificates().len() > 1 {
+                // The control API may learn of a step of the rotation after this process.
+                tokio::time::sleep(RETRY_MIN).await;
+            }
             continue;
         }
         let (renewing, control) = (tls.clone(), url.clone());
@@ -112,13 +121,21 @@ pub(super) async fn run(tls: Tls) -> Infallible {
     }
 }
 
-/// Returns the time until the next check.
-async fn check_and_report(tls: &Tls, url: String, failing_since: &mut Option<Instant>) -> Duration {
+/// Returns the time until the next check, or `None` if a renewal is ordered.
+async fn check_and_report(
+    tls: &Tls,
+    url: String,
+    failing_since: &mut Option<Instant>,
+) -> Option<Duration> {
     let (checking, control, started_at) = (tls.clone(), url.clone(), Instant::now());
-    let Err(error) = workers::run_blocking(move || check(&checking, &control)).await else {
-        *failing_since = None;
-        tls.set_renewal_error(None);
-        return CHECK_INTERVAL;
+    let error = match workers::run_blocking(move || check(&checking, &control)).await {
+        Ok(true) => return None,
+        Ok(false) => {
+            *failing_since = None;
+            tls.set_renewal_error(None);
+            return Some(CHECK_INTERVAL);
+        }
+        Err(error) => error,
     };
     let failing_for = failing_since.get_or_insert(started_at).elapsed();
     let text = Some(format!("{url}: {error}"));
@@ -126,15 +143,15 @@ async fn check_and_report(tls: &Tls, url: String, failing_since: &mut Option<Ins
         warn!(url, %error, "the renewal of the certificate would fail");
         tls.set_renewal_error(text);
     }
-    (failing_for / 4).clamp(RETRY_MIN, CHECK_INTERVAL)
+    Some((failing_for / 4).clamp(RETRY_MIN, CHECK_INTERVAL))
 }
 
-/// Fails as [`renew`] would, but changes nothing. This blocks.
-fn check(tls: &Tls, control: &str) -> Result<(), RenewalError> {
+/// Fails as [`renew`] would, but changes nothing. Returns whether it is ordered. This blocks.
+fn check(tls: &Tls, control: &str) -> Result<bool, RenewalError> {
     match ask(tls, control, None) {
         // An earlier release knows no check. It has at least accepted the connection.
-        Ok(_) | Err(RenewalError::Refused { status: 405, .. }) => Ok(()),
-        Err(error) => Err(error),
+        Err(RenewalError::Refused { status: 405, .. }) => Ok(false),
+        answer => Ok(answer?.is_due),
     }
 }
 
@@ -145,16 +162,31 @@ fn next_retry(retry: Duration, lifetime: Duration) -> Duration {
 /// Replaces the key and the certificate in the directory of `tls`. This blocks.
 fn renew(tls: &Tls, control: &str) -> Result<Certificate, RenewalError> {
     let request = RenewalRequest::new()?;
-    let pem = ask(tls, control, Some(&request))?;
+    let pem = ask(tls, control, Some(&request))?.certificate;
     // A running process would ignore an unusable certificate, but it could not start with it.
     let new = tls.check_renewed(&pem).map_err(RenewalError::Unusable)?;
-    request.install(tls.dir(), &pem)?;
+    if new.identity.role.may_attach() {
+        request.install_client(tls.dir(), &pem)?;
+    } else {
+        request.install(tls.dir(), &pem)?;
+    }
     tls.reload();
     Ok(new)
 }
 
-/// Returns the new certificate in PEM format. Without a request, it only checks.
-fn ask(tls: &Tls, control: &str, request: Option<&RenewalRequest>) -> Result<String, RenewalError> {
+/// Renews the certificate of a client that has joined, at the URL `control`. This blocks.
+pub fn renew_client(tls: &Tls, control: &str) -> Result<(), String> {
+    renew(tls, control).map(drop).map_err(|error| error.to_string())
+}
+
+struct Answer {
+    /// In PEM format. Empty after a check.
+    certificate: String,
+    is_due: bool,
+}
+
+/// Without a request, it only checks.
+fn ask(tls: &Tls, control: &str, request: Option<&RenewalRequest>) -> Result<Answer, RenewalError> {
     // The CA records each certificate for ever, so ask only for one that can be stored.
     rustix::fs::access(tls.dir(), Access::WRITE_OK)
         .map_err(|cause| RenewalError::ReadOnly { dir: tls.dir().to_owned(), cause })?;
@@ -178,9 +210,14 @@ fn ask(tls: &Tls, control: &str, request: Option<&RenewalRequest>) -> Result<Str
     let mut response = response.map_err(unanswered)?;
     let body = response.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec();
     let answer: Value = serde_json::from_slice(&body.map_err(unanswered)?).unwrap_or_default();
+    let is_due = response.headers().contains_key(RENEWAL_DUE);
     match answer["certificate"].as_str() {
-        Some(pem) if response.status().is_success() => Ok(pem.to_owned()),
-        None if request.is_none() && response.status() == 204 => Ok(String::new()),
+        Some(pem) if response.status().is_success() => {
+            Ok(Answer { certificate: pem.to_owned(), is_due })
+        }
+        None if request.is_none() && response.status() == 204 => {
+            Ok(Answer { certificate: String::new(), is_due })
+        }
         _ => {
             let detail = answer["detail"].as_str().unwrap_or("this is no control API");
             let detail = detail.chars().take(DETAIL_CHARS_MAX).collect();
