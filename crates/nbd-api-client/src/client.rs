@@ -86,17 +86,22 @@ impl Client {
         tls: Option<&Path>,
     ) -> Result<Self, LoadError> {
         let tls = tls.filter(|_| server.is_https()).map(Tls::open_client).transpose()?;
+        Ok(Self { token, ..Self::with_tls(server, tls) })
+    }
+
+    /// A client without a token, for a caller that has its TLS directory open.
+    pub fn with_tls(server: Server, tls: Option<Tls>) -> Self {
         let agent = new_agent(tls.clone().unwrap_or_else(Tls::system));
-        Ok(Self {
+        Self {
             choice: Arc::new(Choice::new(&server)),
             server,
-            token,
+            token: None,
             agent,
             tls,
             follows_tls: false,
             secure: None,
             response_timeout: RESPONSE_TIMEOUT,
-        })
+        }
     }
 
     pub(crate) fn following_tls(self) -> Self {

@@ -4,6 +4,7 @@
 //! - `outage`: the loop that repeats a request.
 //! - `client`, `list`: requests and responses; lists of several pages.
 //! - `choice`: which of several control APIs gets a request.
+//! - `enrolment`: finds and verifies the cluster of a join token, and joins it.
 //! - `error`: why a request failed.
 //! - `server`, `url`: the validated address of the server; paths and query parameters.
 //! - `token`: bearer tokens and their files.
@@ -12,6 +13,7 @@
 
 mod choice;
 mod client;
+mod enrolment;
 mod error;
 mod flags;
 mod list;
@@ -26,6 +28,7 @@ mod token;
 mod url;
 
 pub use client::{ApiResponse, Client, RESPONSE_TIMEOUT};
+pub use enrolment::{EnrolError, enrol};
 pub use error::{Error, ErrorResponse, TransportError, Unreadable, invalid_fields};
 pub use flags::{Flags, SERVER_ENV, TLS_ENV, TOKEN_ENV};
 pub use list::ListScope;

@@ -4,6 +4,7 @@
 //! Reads and merge patches may be repeated, and so may requests with an idempotency `key`. Other
 //! changes may not, unless their description says so.
 
+mod access;
 mod cluster;
 mod nodes;
 mod shards;
@@ -14,6 +15,7 @@ mod volumes;
 
 use nbd_api::Page;
 
+pub use self::access::*;
 pub use self::cluster::*;
 pub use self::nodes::*;
 pub use self::shards::*;

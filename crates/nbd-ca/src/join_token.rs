@@ -12,7 +12,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nbd_api::enrolment::{InvitationKind, Secret};
 
 use crate::digest::{hex, sha256};
-use crate::signer;
 
 const PREFIX: &str = "cb1-";
 
@@ -58,10 +57,10 @@ impl JoinToken {
         Secret(hex(&self.secret))
     }
 
-    /// The first certificate of `pem`, if it is the pinned CA.
+    /// Whether `ca` is the CA of the cluster.
     #[must_use]
-    pub fn pinned(&self, pem: &str) -> Option<nbd_tls::Certificate> {
-        signer::parse(pem).filter(|ca| sha256(&ca.der) == self.pin)
+    pub fn pins(&self, ca: &nbd_tls::Certificate) -> bool {
+        sha256(&ca.der) == self.pin
     }
 
     fn decode(text: &str) -> Option<Self> {

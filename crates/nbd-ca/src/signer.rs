@@ -172,12 +172,6 @@ pub(crate) fn serial(certificate: &str) -> Option<String> {
     Some(pem.parse_x509().ok()?.raw_serial_as_string())
 }
 
-/// The facts of the first certificate in `pem`.
-pub(crate) fn parse(pem: &str) -> Option<nbd_tls::Certificate> {
-    let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
-    nbd_tls::Certificate::from_der(&pem.contents)
-}
-
 pub(crate) fn key_digest(key: &impl PublicKeyData) -> Digest {
     Digest::of(&key.subject_public_key_info())
 }

@@ -13,7 +13,7 @@ use nbd_tls::pem::blocks;
 
 use crate::Error;
 use crate::files::{self, Content};
-use crate::signer::{self, CA_NAME};
+use crate::signer::CA_NAME;
 
 /// One revocation list.
 struct List {
@@ -38,8 +38,9 @@ pub fn install_trust(dir: &Path, trust: &Trust) -> Result<bool, Error> {
     if keeps_revocations && highest(&new) < highest(&old) && new.iter().all(|it| it.is_in(&old)) {
         return Ok(false);
     }
-    let is_builtin =
-        |pem: &String| signer::parse(pem).is_some_and(|ca| ca.identity.name.starts_with(CA_NAME));
+    let is_builtin = |pem: &String| {
+        nbd_tls::Certificate::from_pem(pem).is_some_and(|ca| ca.identity.name.starts_with(CA_NAME))
+    };
     let [old_cas, new_cas] =
         [&present, trust].map(|it| blocks(&it.ca_certificates).unwrap_or_default());
     if !old_cas.is_empty() && !old_cas.iter().any(|ca| new_cas.contains(ca)) {

@@ -131,6 +131,12 @@ impl Certificate {
         })
     }
 
+    /// Like [`Self::from_der`], for the first block of `pem`.
+    #[must_use]
+    pub fn from_pem(pem: &str) -> Option<Self> {
+        Self::from_der(&x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?.1.contents)
+    }
+
     /// The cluster in the certificate of a process, in lower case. Earlier releases name it only in
     /// those of nodes.
     #[must_use]

@@ -130,6 +130,6 @@ impl Authority {
 
     fn stored_certificate(&self, holder: &Holder) -> Option<nbd_tls::Certificate> {
         let (_, file) = files::key_and_certificate(holder.role);
-        signer::parse(&files::read(&self.directory_of(holder).join(file)).ok()?)
+        nbd_tls::Certificate::from_pem(&files::read(&self.directory_of(holder).join(file)).ok()?)
     }
 }

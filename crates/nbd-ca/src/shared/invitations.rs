@@ -9,7 +9,7 @@ use super::{AccessRecord, machines};
 use crate::digest::sha256;
 use crate::names::invalid;
 use crate::validity::now;
-use crate::{Digest, Error, JoinToken, Role, signer};
+use crate::{Digest, Error, JoinToken, Role};
 
 const SECONDS_DEFAULT: u32 = 3600;
 const USES_DEFAULT: u32 = 8;
@@ -97,7 +97,7 @@ impl AccessRecord {
             self.clone().admit(&invited, name)?;
         }
         let ca = self.0.cas.iter().find(|ca| ca.id == self.0.signer);
-        let ca = ca.and_then(|ca| signer::parse(&ca.certificate));
+        let ca = ca.and_then(|ca| nbd_tls::Certificate::from_pem(&ca.certificate));
         token.pin =
             sha256(&ca.ok_or_else(|| Error::signing("the CA's certificate is damaged"))?.der);
         let new = NewInvitation { id: invited.id(), token: token.text(), expires: invited.expires };

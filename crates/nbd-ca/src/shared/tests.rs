@@ -228,7 +228,7 @@ fn only_a_recorded_key_gets_the_next_ca() {
     let key = signer::new_key().unwrap();
     let twin =
         b.signer(&record.0).unwrap().sign("prod", holder, &key, &holder.certificates[0], now());
-    let twin = signer::parse(&twin.unwrap()).unwrap();
+    let twin = nbd_tls::Certificate::from_pem(&twin.unwrap()).unwrap();
     assert!(record.keys_for(ca, &twin).is_none() && record.check_renewal(&twin).is_err());
     assert!(record.keys_for(ca, &certificate(&b.directory(ROOT))).is_none());
     b.store_keys(record, &record.keys_for(ca, &certificate(&b.directory(CONTROL))).unwrap())
