@@ -34,7 +34,7 @@ pub enum BalancerState {
 }
 
 /// Where clients attach volumes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterAddresses {
     /// The load balancers that run, as `HOST:PORT`.
     pub nbd: Vec<String>,

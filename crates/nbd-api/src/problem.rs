@@ -69,6 +69,9 @@ pub enum ProblemType {
     /// 422: the idempotency key was already used for a different request.
     #[serde(rename = "/problems/key-reused")]
     KeyReused,
+    /// 429: too many requests to join. Retry after a second.
+    #[serde(rename = "/problems/too-many-requests")]
+    TooManyRequests,
     /// 503: the shard has no reachable majority. Retry after the time in `Retry-After`.
     #[serde(rename = "/problems/unavailable")]
     Unavailable,

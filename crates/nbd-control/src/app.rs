@@ -8,6 +8,7 @@
 //!  reloads       shutdown begins
 //!  map           shutdown begins
 //!  token file    shutdown begins
+//!  CA's files    shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //!  cluster ID    all shards are known to have the ID, or shutdown begins
 //! ```
@@ -27,7 +28,8 @@ use tracing::{error, info, warn};
 
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::http::{needs_certificate, router};
+use crate::http::router;
+use crate::service::access::needs_certificate;
 use crate::service::state::Api;
 use crate::tokens::{TokenFileError, Tokens};
 
@@ -120,6 +122,10 @@ impl ControlApi {
         let api = api.with_grafana(config.grafana_ui).with_generated_config(config.is_generated);
         let api = api.with_events(config.records_events);
         let api = Arc::new(api.with_tls(config.tls.clone(), config.ca));
+        if api.ca.is_some() {
+            shutdown
+                .spawn(shutdown.token().run_until_cancelled_owned(Arc::clone(&api).keep_access()));
+        }
         let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: true };
         let router = router(api, readiness.clone(), metrics)
             .layer(axum::middleware::from_fn_with_state(traces, traced));

@@ -9,12 +9,14 @@
 mod activity;
 mod balancers;
 mod browser;
+mod ca;
 mod certificates;
 mod changes;
 mod claims;
 mod clones;
 mod console;
 mod document;
+mod enrolment;
 mod events;
 mod examples;
 mod fills;
@@ -22,6 +24,7 @@ mod guard;
 mod history;
 mod idempotency;
 mod input;
+mod invitations;
 mod location;
 mod naming;
 mod nodes;
@@ -37,6 +40,7 @@ mod snapshots;
 mod summary;
 pub(crate) mod support_bundle;
 mod tls;
+mod tokens;
 mod upgrade;
 mod volume_list;
 mod volumes;
@@ -55,7 +59,6 @@ use nbd_service::telemetry::PrometheusHandle;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-pub(crate) use self::guard::needs_certificate;
 use crate::limits::BODY_BYTES_MAX;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
@@ -116,6 +119,18 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(operations::get, operations::cancel))
         .routes(routes!(operations::events))
         .routes(routes!(certificates::check, certificates::renew))
+        .routes(routes!(invitations::list, invitations::create))
+        .routes(routes!(invitations::delete))
+        .routes(routes!(enrolment::public_ca))
+        .routes(routes!(enrolment::enrol))
+        .routes(routes!(tokens::list, tokens::create))
+        .routes(routes!(tokens::delete))
+        .routes(routes!(ca::list))
+        .routes(routes!(ca::revoke))
+        .routes(routes!(ca::adopt))
+        .routes(routes!(ca::rotate))
+        .routes(routes!(ca::keys))
+        .routes(routes!(ca::process))
 }
 
 /// All routes: resources, the console, probes and the API reference.

@@ -184,3 +184,15 @@ const _: () = assert!(
         + NODE_DEADLINE.as_millis()
         <= 3000
 );
+
+/// The longest life of an invitation: 30 days.
+pub(crate) const INVITATION_SECONDS_MAX: u32 = 30 * 24 * 3600;
+
+/// Requests to join in one second. Each costs a call to the leader of shard 0.
+pub(crate) const ENROLMENTS_PER_SECOND_MAX: u32 = 10;
+
+/// How long a revocation waits for running processes. A dead load balancer seems to run for 5 s.
+pub(crate) const CONFIRMATION_WAIT: Duration = Duration::from_secs(8);
+
+/// Another control API that needs longer counts as silent.
+pub(crate) const PEER_DEADLINE: Duration = Duration::from_secs(2);

@@ -4,11 +4,13 @@
 //! - [`scope`]: that state as one caller sees it.
 //! - [`volumes`], [`snapshots`], [`export_name`], [`operations`]: find these for a caller.
 //! - [`redirects`]: follows and changes the names that lead to another shard.
+//! - [`access`]: the certificates, tokens and invitations in the cluster map.
 //! - [`events`]: records changes.
 //! - [`idempotency`]: keys for retries.
 //! - [`views`]: conversions to the types of the API.
 //! - [`problem`]: the errors of requests.
 
+pub(crate) mod access;
 pub(crate) mod events;
 pub(crate) mod export_name;
 pub(crate) mod idempotency;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Request, State};
 use nbd_api::{Balancer, ClusterAddresses, Page};
+use nbd_ca::{AccessRecord, Addresses, Role};
 use nbd_model::ShardId;
+use nbd_service::http::PeerCertificate;
 
 use super::browser::{Origin, host_of};
 use super::input::Params;
@@ -33,6 +35,7 @@ pub(super) async fn list(
 /// Show where clients attach
 ///
 /// Returns the addresses of the load balancers that run. Each valid token or certificate may ask.
+/// A cluster that holds its CA's record lists all machines, and what keeps a client up to date.
 #[utoipa::path(
     get, path = "/cluster/addresses", tag = "cluster", operation_id = "getAddresses",
     responses((status = 200, description = "The addresses.", body = ClusterAddresses))
@@ -44,7 +47,35 @@ pub(super) async fn addresses(
 ) -> Result<Json<ClusterAddresses>, ErrorResponse> {
     params.none()?;
     let host = Origin::of(&request).url().as_deref().and_then(host_of);
-    Ok(Json(survey(&api).await?.client_addresses(host.as_deref())))
+    let peer = request.extensions().get::<PeerCertificate>().cloned();
+    let Some(record) = api.access_record() else {
+        return Ok(Json(survey(&api).await?.client_addresses(host.as_deref())));
+    };
+    let renewal_due = peer.is_some_and(|peer| record.check_renewal(&peer.0).unwrap_or(false));
+    Ok(Json(ClusterAddresses { renewal_due, ..of_record(&api, &record, host.as_deref()).await? }))
+}
+
+/// Only load balancers that were set up with files need a call to the nodes.
+pub(super) async fn of_record(
+    api: &Api,
+    record: &AccessRecord,
+    host: Option<&str>,
+) -> Result<ClusterAddresses, ErrorResponse> {
+    let Addresses { api: apis, nbd } = record.addresses();
+    let mut all = ClusterAddresses {
+        nbd,
+        requires_tls: true,
+        api: apis,
+        trust: api.trust(),
+        renewal_due: false,
+    };
+    if record.has_unlisted(Role::Balancer) {
+        let mut running = survey(api).await?.client_addresses(host);
+        running.nbd.retain(|address| !all.nbd.contains(address));
+        all.requires_tls = running.requires_tls || !all.nbd.is_empty();
+        all.nbd.extend(running.nbd);
+    }
+    Ok(all)
 }
 
 async fn survey(api: &Api) -> Result<Overview, ErrorResponse> {

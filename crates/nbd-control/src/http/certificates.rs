@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use nbd_api::{ProblemType, RenewCertificate, RenewedCertificate};
-use nbd_ca::Authority;
-use nbd_service::http::Encrypted;
+use nbd_service::http::PeerCertificate;
+use nbd_service::tls::RENEWAL_DUE;
 use nbd_service::workers;
-use nbd_tls::Identity;
-use tracing::error;
+use nbd_tls::Certificate;
 
 use super::input::{Body, Params};
 use crate::limits::SIGNING_REQUEST_BYTES_MAX;
@@ -22,6 +22,7 @@ use crate::service::state::Api;
 /// Certifies a new key for the process that calls. The process proves its identity over HTTPS with
 /// its current certificate, and needs no token. The new certificate has the same role, name and
 /// hosts. Returns 409 if the control API runs without `--ca`.
+/// A client that has joined may also call, once `/cluster/addresses` says that it is due.
 #[utoipa::path(
     post, path = "/certificates/renew", tag = "cluster", operation_id = "renewCertificate",
     request_body = RenewCertificate,
@@ -29,21 +30,25 @@ use crate::service::state::Api;
 )]
 pub(super) async fn renew(
     State(api): State<Arc<Api>>,
-    encrypted: Option<Extension<Encrypted>>,
+    peer: Option<Extension<PeerCertificate>>,
     params: Params,
     body: Result<Body, ErrorResponse>,
 ) -> Result<Json<RenewedCertificate>, ErrorResponse> {
     params.none()?;
     // This comes first, because even a valid body can exceed what a stranger may send.
-    let caller = caller(encrypted)?;
+    let caller = caller(peer)?;
     let Body(mut fields) = body?;
     let request = fields.text("request", 1..=SIGNING_REQUEST_BYTES_MAX);
     let request = fields.required("request", request);
     fields.finish()?;
-    let ca = authority(&api)?;
+    let ca = api.authority()?;
     // The verified certificate alone says whose certificate is renewed.
-    let signed = workers::run_blocking(move || ca.sign_renewal(&caller.serial, &request)).await;
-    signed.map(|certificate| Json(RenewedCertificate { certificate })).map_err(explain)
+    let certificate = if api.access_record().is_some() {
+        api.change_access(move |record, ca| Ok(record.sign_renewal(ca, &caller, &request)?)).await?
+    } else {
+        workers::run_blocking(move || ca.sign_renewal(&caller.identity.serial, &request)).await?
+    };
+    Ok(Json(RenewedCertificate { certificate }))
 }
 
 /// Check the renewal of a certificate
@@ -51,43 +56,27 @@ pub(super) async fn renew(
 /// Fails as a renewal by the calling process would, but signs nothing.
 #[utoipa::path(
     get, path = "/certificates/renew", tag = "cluster", operation_id = "checkRenewal",
-    responses((status = 204, description = "A renewal would succeed."))
+    responses((status = 204, description = "A renewal would succeed.",
+        headers(("Renewal-Due" = bool, description = "Present if the caller should renew now."))))
 )]
 pub(super) async fn check(
     State(api): State<Arc<Api>>,
-    encrypted: Option<Extension<Encrypted>>,
+    peer: Option<Extension<PeerCertificate>>,
     params: Params,
-) -> Result<StatusCode, ErrorResponse> {
+) -> Result<Response, ErrorResponse> {
     params.none()?;
-    let (caller, ca) = (caller(encrypted)?, authority(&api)?);
-    workers::run_blocking(move || ca.check_renewal(&caller.serial)).await.map_err(explain)?;
-    Ok(StatusCode::NO_CONTENT)
+    let (caller, ca) = (caller(peer)?, api.authority()?);
+    let record = api.access_record();
+    let check = move || match record {
+        Some(record) => record.trust(&ca).and_then(|_| record.check_renewal(&caller)),
+        None => ca.check_renewal(&caller.identity.serial).map(|()| false),
+    };
+    let due = workers::run_blocking(check).await?.then_some([(RENEWAL_DUE, "true")]);
+    Ok((StatusCode::NO_CONTENT, due, ()).into_response())
 }
 
-fn caller(encrypted: Option<Extension<Encrypted>>) -> Result<Identity, ErrorResponse> {
+fn caller(peer: Option<Extension<PeerCertificate>>) -> Result<Arc<Certificate>, ErrorResponse> {
     let detail = "a renewal needs HTTPS and the current certificate of the process";
-    let caller = encrypted.and_then(|Extension(encrypted)| encrypted.peer);
+    let caller = peer.map(|Extension(peer)| peer.0);
     caller.ok_or_else(|| ErrorResponse::new(ProblemType::TlsRequired, detail))
-}
-
-fn authority(api: &Api) -> Result<Authority, ErrorResponse> {
-    let detail = "this control API renews no certificates: start it with --ca DIR";
-    api.ca.clone().ok_or_else(|| ErrorResponse::conflict(detail))
-}
-
-fn explain(error: nbd_ca::Error) -> ErrorResponse {
-    use nbd_ca::Error::{InvalidRequest, NotRenewable, Revoked, Unknown};
-    match error {
-        // The parser's own message could quote the request, which may be a key sent by mistake.
-        InvalidRequest(_) => {
-            ErrorResponse::invalid("/request", "is no certificate signing request in PEM format")
-        }
-        Unknown(_) | Revoked(_) | NotRenewable { .. } => {
-            ErrorResponse::new(ProblemType::Forbidden, error.to_string())
-        }
-        _ => {
-            error!(%error, "the CA cannot sign");
-            ErrorResponse::unavailable("the CA cannot sign: see the log of the control API")
-        }
-    }
 }

@@ -25,6 +25,7 @@ use crate::limits::RETRY_AFTER_S;
     components(schemas(nbd_api::Problem, Page<Volume>)),
     tags(
         (name = "cluster", description = "The cluster as a whole."),
+        (name = "access", description = "Invitations, tokens and certificates."),
         (name = "volumes", description = "Named block devices."),
         (name = "snapshots", description = "Read-only states of volumes."),
         (name = "sessions", description = "The clients of volumes."),
@@ -47,8 +48,9 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
     document["components"]["responses"] = responses();
     document["components"]["securitySchemes"] = json!({"token": {
         "type": "http", "scheme": "bearer",
-        "description": "A token from the --token-file. Readers may only GET, and admins have full \
-                        access. Over HTTPS, a client certificate with the role admin replaces the \
+        "description": "A token of the cluster, or from the --token-file. Readers may only GET, \
+                        and admins have full access. \
+                        Over HTTPS, a client certificate with the role admin replaces the \
                         token. Without a token file, only a policy that requires TLS restricts \
                         access: to such certificates. The token of a project may use only the \
                         operations whose `x-access` is `project`, and finds only its own volumes.",
@@ -133,10 +135,11 @@ fn declare_problems(method: &str, operation: &mut Value) {
         (401, true),
         (403, true),
         (404, may_be_missing),
-        (409, changes || may_be_unsupported),
+        (409, changes || may_be_unsupported || operation["tags"][0] == "access"),
         (413, body),
         (415, body),
         (422, changes),
+        (429, operation["operationId"] == "enrol"),
         (500, true),
         (503, true),
     ];

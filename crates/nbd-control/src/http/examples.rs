@@ -1,6 +1,8 @@
 //! The examples of the OpenAPI document. They are built from the API types, so they match the real
 //! format.
 
+mod access;
+
 use nbd_api::operation::ProgressUnit;
 use nbd_api::*;
 use serde::Serialize;
@@ -623,6 +625,7 @@ pub(super) fn examples() -> Vec<Example> {
         example("getAddresses").gets(&ClusterAddresses {
             nbd: Vec::from_iter(balancer().address),
             requires_tls: true,
+            ..ClusterAddresses::default()
         }),
         example("listNodes").gets(&page(node())),
         nodes("getNode").gets(&node()),
@@ -634,6 +637,7 @@ pub(super) fn examples() -> Vec<Example> {
         operations("cancelOperation").gets(&cancelled()),
         operations("watchOperation").gets(&event()),
     ];
+    examples.extend(access::examples());
     examples.extend(snapshot_examples());
     examples.extend(placement_examples());
     examples.extend(naming_examples());

@@ -17,7 +17,7 @@ use nbd_service::panics::contained;
 use nbd_service::tasks;
 use nbd_service::tls::RENEWAL_PATH;
 use nbd_service::trace::in_current_trace;
-use nbd_tls::{Identity, Mode, Tls};
+use nbd_tls::Identity;
 use tokio::task::JoinError;
 
 use super::browser::{cross_origin_detail, is_cross_origin};
@@ -27,6 +27,7 @@ use super::scope;
 use crate::config::HostName;
 use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, QUOTE_CHARS_MAX};
 use crate::metrics;
+use crate::service::access::needs_certificate;
 use crate::service::problem::{ErrorResponse, shortened};
 use crate::service::state::Api;
 use crate::tokens::{Role, TokenOwner};
@@ -45,14 +46,16 @@ const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
 /// The only guarded path that the certificate of a mere client opens.
 const ADDRESSES_PATH: &str = "/api/v1/cluster/addresses";
 
+const ENROL_PATH: &str = "/api/v1/enrol";
+
 /// The access class of a path. Unlisted paths are guarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PathClass {
     Probe,
     /// The API reference and the login of the console, which need no token.
     Reference,
-    /// The renewal of a certificate. Its handler demands that certificate instead of a token.
-    Renewal,
+    /// Joins and renewals. The handler demands an invitation or a certificate, and no token counts.
+    Credentials,
     Guarded,
 }
 
@@ -65,8 +68,8 @@ impl PathClass {
             || is_open_in_console(path)
         {
             Self::Reference
-        } else if path == RENEWAL_PATH {
-            Self::Renewal
+        } else if matches!(path, RENEWAL_PATH | ENROL_PATH | "/api/v1/ca" | "/api/v1/ca/keys") {
+            Self::Credentials
         } else {
             Self::Guarded
         }
@@ -98,7 +101,7 @@ impl RequestRecord {
         tracing::debug!(%client, who, %method, path = target, status = code, ?took, "answered");
         // For a project, "not found" can be a refusal too.
         let is_audited = is_mutating(method) || (self.has_project && matches!(code, 403 | 404));
-        if matches!(self.class, PathClass::Guarded | PathClass::Renewal) && is_audited {
+        if matches!(self.class, PathClass::Guarded | PathClass::Credentials) && is_audited {
             let outcome = response.extensions().get::<AuditOutcome>();
             let outcome = outcome.map_or("done", |outcome| outcome.0.as_str());
             let outcome = shortened(outcome, QUOTE_CHARS_MAX);
@@ -139,8 +142,8 @@ pub(crate) async fn guard(
     let client = request.extensions().get::<ConnectInfo<ClientAddress>>();
     let client = client.map_or_else(|| "unknown".to_owned(), |client| client.0.to_string());
     let audit_body = AuditBody::default();
-    // A caller could send its key instead of a signing request, and no key may reach the log.
-    if class != PathClass::Renewal {
+    // A join has a secret, and a caller could send its key by mistake. Neither may reach the log.
+    if class != PathClass::Credentials {
         request.extensions_mut().insert(audit_body.clone());
     }
 
@@ -150,7 +153,8 @@ pub(crate) async fn guard(
             let is_open = request.uri().path() == ADDRESSES_PATH;
             known.filter(|_| is_open).map(|it| Some(holder(it))).ok_or(refusal)
         }),
-        PathClass::Renewal => Ok(certificate(&request).map(holder)),
+        PathClass::Credentials if request.uri().path() == ENROL_PATH => Ok(None),
+        PathClass::Credentials => Ok(certificate(&request).map(holder)),
         PathClass::Probe | PathClass::Reference => Ok(None),
     };
     if class != PathClass::Guarded && matches!(who, Ok(None)) {
@@ -175,7 +179,7 @@ pub(crate) async fn guard(
     }
     let route = route.unwrap_or_else(|| "none".to_owned());
     let is_change = is_mutating(&method);
-    let refusal = admitted.as_ref().err().filter(|_| api.tokens.is_some());
+    let refusal = admitted.as_ref().err().filter(|_| api.uses_tokens());
     let challenge = challenge(request.headers(), refusal);
     let record = RequestRecord {
         started,
@@ -220,12 +224,6 @@ async fn run_detached(api: &Api, record: RequestRecord, request: Request, next: 
         response
     });
     task.await.unwrap_or_else(internal_error)
-}
-
-/// Whether callers without a token need a certificate. An operator who requires TLS expects that
-/// strangers are kept out, and encryption alone would not do that.
-pub(crate) fn needs_certificate(tls: Option<&Tls>) -> bool {
-    tls.is_some_and(|tls| tls.policy().http == Mode::Require)
 }
 
 /// Whether a path of the console needs no token. These paths show nothing of the cluster.
@@ -345,17 +343,17 @@ impl Api {
     /// open to everybody.
     fn authenticate(&self, request: &Request) -> Result<Option<TokenOwner>, ErrorResponse> {
         let token = bearer_token(request.headers());
-        let has_token = self.tokens.is_some() && token.is_some();
+        let has_token = self.uses_tokens() && token.is_some();
         if let Some(manager) = certificate(request).filter(|it| !has_token && may_manage(it)) {
             return Ok(Some(holder(manager)));
         }
-        let Some(tokens) = &self.tokens else {
+        if !self.uses_tokens() {
             if !needs_certificate(self.tls.as_ref()) {
                 return Ok(None);
             }
             let detail = "this control API has no tokens, so it needs the certificate of an admin";
             return Err(ErrorResponse::new(ProblemType::TlsRequired, detail));
-        };
+        }
         let refuse = |detail: &str| ErrorResponse::new(ProblemType::Unauthorized, detail);
         let Some(token) = token else {
             let (field, detail) = (header::AUTHORIZATION.to_string(), "Bearer TOKEN".to_owned());
@@ -363,7 +361,7 @@ impl Api {
             let detail = "a token is needed";
             return Err(ErrorResponse::of_fields(ProblemType::Unauthorized, detail, errors));
         };
-        let identity = str::from_utf8(token).ok().and_then(|token| tokens.find(token));
+        let identity = str::from_utf8(token).ok().and_then(|token| self.find_token(token));
         identity.map(Some).ok_or_else(|| refuse("the token is not known"))
     }
 }

@@ -30,6 +30,7 @@ pub(crate) const ALL: &[ProblemType] = &[
     ProblemType::UnsupportedMediaType,
     ProblemType::Invalid,
     ProblemType::KeyReused,
+    ProblemType::TooManyRequests,
     ProblemType::Unavailable,
     ProblemType::Internal,
 ];
@@ -55,7 +56,7 @@ impl IntoResponse for ErrorResponse {
         let mut response = (status, [(header::CONTENT_TYPE, MEDIA_TYPE)], body).into_response();
         let headers = response.headers_mut();
         match self.problem().kind {
-            ProblemType::Unavailable => {
+            ProblemType::Unavailable | ProblemType::TooManyRequests => {
                 headers.insert(header::RETRY_AFTER, RETRY_AFTER_S.into());
             }
             ProblemType::Unauthorized => {

@@ -24,8 +24,10 @@ pub(super) enum RouteRule {
     Project,
     /// Only callers without a project.
     Cluster,
-    /// A process with its certificate. No token counts.
+    /// A process or client with its certificate. No token counts.
     Process,
+    /// Anybody, over HTTPS.
+    Open,
 }
 
 impl RouteRule {
@@ -62,9 +64,14 @@ impl RouteRule {
             | "/operations"
             | "/operations/{id}"
             | "/operations/{id}/events" => Some(Self::Project),
-            "/certificates/renew" => Some(Self::Process),
+            "/certificates/renew" | "/ca/keys" => Some(Self::Process),
+            "/ca" | "/enrol" => Some(Self::Open),
             "/activity" | "/balancers" => Some(Self::Cluster),
-            route => is_within(route, &["/cluster", "/nodes", "/shards"]).then_some(Self::Cluster),
+            route => is_within(
+                route,
+                &["/ca", "/cluster", "/invitations", "/nodes", "/shards", "/tokens"],
+            )
+            .then_some(Self::Cluster),
         }
     }
 }
@@ -72,7 +79,7 @@ impl RouteRule {
 /// Refuses a project on the routes of the whole cluster.
 pub(super) fn check_route(caller: &Principal, route: &str) -> Result<(), ErrorResponse> {
     match &caller.project {
-        Some(project) if RouteRule::of(route) != Some(RouteRule::Project) => {
+        Some(project) if RouteRule::of(route).is_none_or(|it| it == RouteRule::Cluster) => {
             Err(restricted(project, "this request needs a token without a project"))
         }
         _ => Ok(()),

@@ -38,7 +38,11 @@ impl Overview {
         let requires_tls =
             listeners.iter().any(|it| it.tls.is_some_and(|tls| tls.clients_policy == "require"));
         let nbd = listeners.iter().filter_map(|it| it.client_address(api_host, requires_tls));
-        ClusterAddresses { nbd: BTreeSet::from_iter(nbd).into_iter().collect(), requires_tls }
+        ClusterAddresses {
+            nbd: BTreeSet::from_iter(nbd).into_iter().collect(),
+            requires_tls,
+            ..<_>::default()
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use nbd_rpc::v1;
 
 use super::problem::shortened;
 use super::scope::Scope;
+use super::state::Api;
 
 /// A message quotes at most this much of a name.
 const NAME_CHARS_MAX: usize = 100;
@@ -12,8 +13,15 @@ const NAME_CHARS_MAX: usize = 100;
 impl Scope {
     /// Records a change that the caller has made. The response does not wait for the nodes.
     pub(crate) fn record(&self, event: v1::Event) {
+        self.record_as(self.caller.to_string(), event);
+    }
+}
+
+impl Api {
+    /// `user` is empty if the cluster has acted by itself.
+    pub(crate) fn record_as(&self, user: String, event: v1::Event) {
         if self.records_events {
-            let (time_us, user) = (micros(Timestamp::now()), self.caller.to_string());
+            let time_us = micros(Timestamp::now());
             let event = v1::Event { time_us, id: rand::random(), user, ..event };
             let cluster = self.cluster.clone();
             self.shutdown.spawn(async move { cluster.add_event(event).await });

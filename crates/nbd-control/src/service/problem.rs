@@ -144,6 +144,35 @@ impl From<CallError> for ErrorResponse {
     }
 }
 
+impl From<nbd_ca::Error> for ErrorResponse {
+    fn from(error: nbd_ca::Error) -> Self {
+        use nbd_ca::Error as E;
+        let kind = match error {
+            // The parser's own message could quote the request, which may be a key sent by mistake.
+            E::InvalidRequest(_) => {
+                return Self::invalid(
+                    "/request",
+                    "is no certificate signing request in PEM format",
+                );
+            }
+            E::InvalidName { .. } => ProblemType::Invalid,
+            E::Unknown(_) | E::Revoked(_) | E::NotRenewable { .. } | E::Uninvited(_) => {
+                ProblemType::Forbidden
+            }
+            E::SimilarName { .. }
+            | E::NameTaken { .. }
+            | E::OtherProject(_)
+            | E::ChangeInProgress
+            | E::Refused(_) => ProblemType::Conflict,
+            _ => {
+                tracing::error!(%error, "the CA cannot sign");
+                return Self::unavailable("the CA cannot sign: see the log of the control API");
+            }
+        };
+        Self::new(kind, error.to_string())
+    }
+}
+
 /// The status code and title of a problem type.
 pub(crate) const fn code_and_title(kind: ProblemType) -> (u16, &'static str) {
     match kind {
@@ -167,6 +196,7 @@ pub(crate) const fn code_and_title(kind: ProblemType) -> (u16, &'static str) {
         ProblemType::UnsupportedMediaType => (415, "The request is not JSON"),
         ProblemType::Invalid => (422, "Values are out of bounds"),
         ProblemType::KeyReused => (422, "The idempotency key was already used"),
+        ProblemType::TooManyRequests => (429, "Too many requests"),
         ProblemType::Unavailable => (503, "A part of the cluster does not answer"),
         ProblemType::Internal | ProblemType::Other => (500, "Internal error in the control API"),
     }

@@ -9,6 +9,7 @@ use nbd_tls::Tls;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::access::AccessState;
 use crate::cluster::Cluster;
 use crate::config::HostName;
 use crate::limits::{LIST_DEADLINE, STREAMS_MAX};
@@ -26,6 +27,7 @@ pub(crate) struct Api {
     pub(crate) tls: Option<Tls>,
     /// Renews the certificates of processes.
     pub(crate) ca: Option<Authority>,
+    pub(crate) access: AccessState,
     /// One permit for each allowed event stream.
     pub(crate) streams: Arc<Semaphore>,
     /// Host names that clients may use when authentication is disabled.
@@ -56,6 +58,7 @@ impl Api {
             tokens,
             tls: None,
             ca: None,
+            access: AccessState::default(),
             streams,
             allowed_hosts,
             jaeger_ui,

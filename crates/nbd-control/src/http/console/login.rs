@@ -65,9 +65,11 @@ pub(super) async fn log_in(
 ) -> Result<Response, ErrorResponse> {
     let fields = fields(submitted)?;
     let next = next_page(&fields).to_owned();
-    let Some(tokens) = &api.tokens else { return Ok(Redirect::to(&next).into_response()) };
+    if !api.uses_tokens() {
+        return Ok(Redirect::to(&next).into_response());
+    }
     let token = fields.one("token").unwrap_or_default().trim();
-    let owner = tokens.find(token);
+    let owner = api.find_token(token);
     let (who, outcome) = match &owner {
         Some(owner) => (owner.principal.to_string(), "logged in"),
         None => ("unknown".to_owned(), "the token is not known"),

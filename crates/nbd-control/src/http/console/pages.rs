@@ -122,7 +122,8 @@ pub(super) async fn volume(
 /// Where clients attach: at the load balancers that run, or else at a node.
 fn nbd_addresses(api: &Scope, overview: &Overview, frame: &Frame) -> String {
     let host = frame.server.as_deref().and_then(host_of);
-    let ClusterAddresses { mut nbd, mut requires_tls } = overview.client_addresses(host.as_deref());
+    let ClusterAddresses { mut nbd, mut requires_tls, .. } =
+        overview.client_addresses(host.as_deref());
     if let Some(node) = api.cluster.config().nodes().first().filter(|_| nbd.is_empty()) {
         nbd.push(node.addresses.nbd.to_string());
         requires_tls = api.tls.as_ref().is_some_and(|tls| tls.policy().clients == Mode::Require);

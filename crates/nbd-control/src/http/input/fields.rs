@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nbd_access::Rule;
+use nbd_access::{Project, Rule};
 use nbd_api::{FieldProblem, Labels, ProblemType};
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::{
@@ -12,6 +12,7 @@ use nbd_model::limits::{
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
 use nbd_model::{LimitsChange, Schedule, is_snapshot_name};
 use nbd_service::ByteSize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::config::is_volume_size;
@@ -189,6 +190,20 @@ impl Fields {
             self.reject(&pointer(&[name]), detail);
         }
         count
+    }
+
+    /// Takes an optional value of any type. The error says only what is `expected`.
+    pub(crate) fn typed<T: DeserializeOwned>(&mut self, name: &str, expected: &str) -> Option<T> {
+        serde_json::from_value(self.left.remove(name)?).unwrap_or_else(|_| {
+            self.reject(&pointer(&[name]), format!("must be {expected}"));
+            None
+        })
+    }
+
+    /// Takes the optional project.
+    pub(crate) fn project(&mut self) -> Option<Project> {
+        let project = self.text("project", 0..=usize::MAX)?.parse::<Project>();
+        project.map_err(|error| self.reject("/project", error.to_string())).ok()
     }
 
     /// Takes a list of shard numbers, which defaults to none.

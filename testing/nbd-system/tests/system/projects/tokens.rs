@@ -27,7 +27,7 @@ fn walk(site: &Site, snapshot: &str, session: &str, deleted: &str) -> Vec<String
             let expected = match (operation["x-access"].as_str(), operation["operationId"].as_str())
             {
                 (None, _) => panic!("{route} has no rule"),
-                (Some("cluster" | "process"), _) | (_, Some("createVolume")) => 403,
+                (Some("cluster" | "process" | "open"), _) | (_, Some("createVolume")) => 403,
                 // The flatten of a missing volume has ended.
                 (_, Some("getOperation" | "watchOperation")) => 200,
                 (_, Some("cancelOperation")) => 409,

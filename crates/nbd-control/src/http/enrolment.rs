@@ -1,0 +1,117 @@
+//! The two handlers that `nbdctl join` calls. Anybody can reach them.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::{Extension, Json};
+use nbd_api::enrolment::{Enrol, Enrolled, NewMachine, PublicCa, Secret};
+use nbd_api::{ProblemType, Timestamp};
+use nbd_ca::AccessRecord;
+use nbd_rpc::v1::Event;
+use nbd_service::http::Encrypted;
+
+use super::balancers;
+use super::input::{Body, Params};
+use crate::cluster::map::MAP_SHARD;
+use crate::service::access::no_record;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
+
+/// Show the CA
+///
+/// Needs HTTPS, but no token. The caller compares a certificate with the hash in its invitation.
+#[utoipa::path(
+    get, path = "/ca", tag = "access", operation_id = "getCa",
+    responses((status = 200, description = "The trusted CAs.", body = PublicCa))
+)]
+pub(super) async fn public_ca(
+    State(api): State<Arc<Api>>,
+    encrypted: Option<Extension<Encrypted>>,
+    params: Params,
+) -> Result<Json<PublicCa>, ErrorResponse> {
+    params.none()?;
+    let certificates = record(&api, encrypted.is_some())?.ca_certificates();
+    Ok(Json(PublicCa { certificates, time: Timestamp::now() }))
+}
+
+/// Join the cluster
+///
+/// Certifies the keys of an invited machine or client. Needs HTTPS, but no token. A repeat with the
+/// same keys costs no use. The limits are 8 KiB, and 10 requests in a second.
+#[utoipa::path(
+    post, path = "/enrol", tag = "access", operation_id = "enrol",
+    request_body = Enrol,
+    responses((status = 200, description = "The certificates.", body = Enrolled))
+)]
+pub(super) async fn enrol(
+    State(api): State<Arc<Api>>,
+    encrypted: Option<Extension<Encrypted>>,
+    params: Params,
+    body: Result<Body, ErrorResponse>,
+) -> Result<Json<Enrolled>, ErrorResponse> {
+    params.none()?;
+    let (record, request) = (record(&api, encrypted.is_some())?, body.and_then(parse));
+    api.count_enrolment(request.as_ref().is_ok_and(|it| record.knows_invitation(&it.secret)))?;
+    let request = request?;
+    let level = match request.machine {
+        Some(_) => api.cluster.shard(MAP_SHARD, api.cluster.deadline()).await?.format_level,
+        None => 0,
+    };
+    let changed = api.change_access(move |record, ca| {
+        let before = record.invitations();
+        let enrolled = record.enrol(ca, &request)?;
+        request.machine.as_ref().map_or(Ok(()), |machine| check_level(machine, level))?;
+        Ok((enrolled, record.invitations() != before))
+    });
+    let (mut enrolled, is_new) = changed.await?;
+    let name = &enrolled.name;
+    let event = if let Some(grant) = &mut enrolled.machine {
+        grant.nodes =
+            api.cluster.config().nodes().iter().map(|it| it.addresses.grpc.to_string()).collect();
+        Event::new("machine_joined", format!("machine {name} got its certificates")).of_node(name)
+    } else {
+        Event::new("client_joined", format!("client {name} got its certificate"))
+    };
+    if is_new {
+        api.record_as(String::new(), event);
+    }
+    if enrolled.machine.is_none() {
+        enrolled.nbd = balancers::of_record(&api, &record, None).await?.nbd;
+    }
+    if enrolled.token.is_some() {
+        api.await_peers().await;
+    }
+    Ok(Json(enrolled))
+}
+
+fn record(api: &Api, is_encrypted: bool) -> Result<Arc<AccessRecord>, ErrorResponse> {
+    if !is_encrypted {
+        return Err(ErrorResponse::new(ProblemType::TlsRequired, "a join needs HTTPS"));
+    }
+    api.access_record().ok_or_else(|| match api.cluster.map() {
+        Some(_) => no_record(),
+        None => ErrorResponse::unavailable("this control API has no cluster map yet"),
+    })
+}
+
+fn parse(Body(mut fields): Body) -> Result<Enrol, ErrorResponse> {
+    let secret = fields.text("secret", 0..=usize::MAX);
+    let requests = fields.typed("requests", "a list of signing requests");
+    let request = Enrol {
+        secret: Secret(fields.required("secret", secret)),
+        requests: fields.required("requests", requests),
+        machine: fields.typed("machine", "an object with name, hosts, nbd, api and level_max"),
+    };
+    fields.finish().map(|()| request)
+}
+
+fn check_level(machine: &NewMachine, level: u32) -> Result<(), ErrorResponse> {
+    if machine.level_max >= level {
+        return Ok(());
+    }
+    Err(ErrorResponse::conflict(format!(
+        "the cluster has format level {level}, and this release supports only {}: install the \
+         cluster's release, and repeat the command",
+        machine.level_max
+    )))
+}

@@ -1,0 +1,123 @@
+//! Keeps the CA's directory on this machine and the record in the map in step.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_api::enrolment::Trust;
+use nbd_api_client::requests;
+use nbd_ca::{AccessRecord, Addresses, Authority, ROOT, RenewalRequest, install_trust};
+use nbd_service::workers::run_blocking;
+use nbd_tls::Tls;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::change::note_removals;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The texts are for this machine's log, so they name its files.
+struct Failure(String);
+
+impl From<nbd_ca::Error> for Failure {
+    fn from(error: nbd_ca::Error) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<ErrorResponse> for Failure {
+    fn from(error: ErrorResponse) -> Self {
+        Self(error.problem().detail.clone())
+    }
+}
+
+impl Api {
+    /// Never returns.
+    pub(crate) async fn keep_access(self: Arc<Self>) {
+        let mut logged = None;
+        loop {
+            let error = self.align().await.err().map(|failure| failure.0);
+            if error.is_some() && error != logged {
+                warn!(error, "the CA's directory and the cluster differ: trying again");
+            }
+            logged = error;
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// The files that each holder should have.
+    pub(crate) fn trust(&self) -> Option<Trust> {
+        let access = self.cluster.map()?.access.clone()?;
+        Some(Trust {
+            ca_certificates: access.ca_certificates.clone(),
+            revocation_lists: access.revocation_lists.clone(),
+        })
+    }
+
+    async fn align(&self) -> Result<(), Failure> {
+        let Some((ca, map)) = self.ca.clone().zip(self.cluster.map()) else { return Ok(()) };
+        if map.access.is_none() {
+            // The cluster is new, or a recovery has lost the record.
+            if let Some(copy) = run_blocking(move || ca.shared_copy()).await? {
+                self.publish_access(copy).await?;
+            }
+            return Ok(());
+        }
+        let Some(record) = self.access_record() else { return Ok(()) };
+        let keys = self.fetch_keys(&ca, &record).await;
+        let root = self.keep_root(&ca, Arc::clone(&record)).await;
+        let is_aligned = run_blocking(move || {
+            let mut noted = AccessRecord::clone(&record);
+            note_removals(&mut noted, &map);
+            if noted == *record { ca.store_copy(&record) } else { Ok(false) }
+        });
+        if !is_aligned.await? {
+            // Each change first merges the copy, and revokes the nodes that have left.
+            self.change_access(|_, _| Ok(())).await?;
+        }
+        keys.and(root)
+    }
+
+    /// Gets the key of the next CA from another control API.
+    async fn fetch_keys(&self, ca: &Authority, record: &Arc<AccessRecord>) -> Result<(), Failure> {
+        let (mut peers, mut keys) = (record.addresses().api.into_iter(), None);
+        loop {
+            let (ca, record) = (ca.clone(), Arc::clone(record));
+            let store = move || {
+                keys.map_or(Ok(()), |keys| ca.store_keys(&record, &keys))
+                    .map(|()| ca.has_keys(&record))
+            };
+            if run_blocking(store).await? {
+                return Ok(());
+            }
+            let lacking = || Failure("no control API hands out a missing key of the CA".to_owned());
+            keys = self.ask_peer(peers.next().ok_or_else(lacking)?, requests::ca_keys()).await.ok();
+        }
+    }
+
+    /// Root may run no command for years, so this process keeps root's directory usable.
+    async fn keep_root(&self, ca: &Authority, record: Arc<AccessRecord>) -> Result<(), Failure> {
+        let (dir, trust) = (ca.directory(ROOT), self.trust());
+        let refresh = move || {
+            let Some(trust) = trust.filter(|_| Addresses::load(&dir).is_some()) else {
+                return Ok(None);
+            };
+            install_trust(&dir, &trust)?;
+            record.addresses().save(&dir)?;
+            let own =
+                Tls::open_client(&dir).map_err(|error| Failure(error.to_string()))?.certificate();
+            Ok::<_, Failure>(
+                own.filter(|own| record.check_renewal(own).is_ok()).map(|own| (dir, own)),
+            )
+        };
+        let Some((dir, own)) = run_blocking(refresh).await? else { return Ok(()) };
+        let request = RenewalRequest::new()?;
+        let pem = request.pem().to_owned();
+        let certificate =
+            self.change_access(move |record, ca| Ok(record.sign_renewal(ca, &own, &pem)?)).await?;
+        run_blocking(move || request.install_client(&dir, &certificate)).await?;
+        info!("certificate of root renewed");
+        Ok(())
+    }
+}
