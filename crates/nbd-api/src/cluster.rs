@@ -78,6 +78,10 @@ pub struct ClusterHealth {
     /// The ages of backups and standby copies. Absent if no volume has any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<CopyAges>,
+    /// Which losses the cluster survives now, as text for people. Absent without the setting
+    /// `replicas`, and while a shard is down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub survives: Option<String>,
 }
 
 impl ClusterHealth {

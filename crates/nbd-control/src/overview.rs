@@ -8,6 +8,7 @@ mod health;
 mod majority;
 pub(crate) mod placement;
 mod splits;
+mod survival;
 mod upgrade;
 pub(crate) mod volume_health;
 mod warnings;
@@ -333,7 +334,8 @@ impl Overview {
         });
         let shards: Vec<_> = shards.collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);
-        ClusterHealth { status, shards, warnings: self.warnings(), copies: self.copies() }
+        let survives = self.survives().filter(|_| status != HealthStatus::Down);
+        ClusterHealth { status, shards, warnings: self.warnings(), copies: self.copies(), survives }
     }
 
     /// Like [`health`](Self::health), but only checks that each shard has a reachable leader.
@@ -357,7 +359,7 @@ impl Overview {
             })
             .collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);
-        ClusterHealth { status, shards, warnings: Vec::new(), copies: Vec::new() }
+        ClusterHealth { status, shards, warnings: Vec::new(), copies: Vec::new(), survives: None }
     }
 
     /// The size of a node's volumes in percent of the space that it has for them, used or free.

@@ -83,7 +83,7 @@ pub(super) fn spare_voters(members: &[Member]) -> u32 {
     u32::try_from(healthy.saturating_sub(majority(members))).unwrap_or(u32::MAX)
 }
 
-fn voters(members: &[Member]) -> impl Iterator<Item = &Member> {
+pub(super) fn voters(members: &[Member]) -> impl Iterator<Item = &Member> {
     members.iter().filter(|member| member.role != MemberRole::Learner)
 }
 
@@ -144,7 +144,7 @@ fn lost_majority(members: &[Member], nodes: &BTreeSet<&str>) -> Option<String> {
 }
 
 /// Why a majority cannot rely on `voter`, or `None` if it can.
-fn unreliability(voter: &Member) -> Option<String> {
+pub(super) fn unreliability(voter: &Member) -> Option<String> {
     let Member { node, alive, lag, writable, resync, .. } = voter;
     // Only a node that answers reports its space. The leader notices a stopped node later.
     Some(match writable {

@@ -80,6 +80,9 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
         human::counted((*nodes).into(), "node"),
         usage_summary(cluster, health),
     );
+    if let Some(survives) = &health.survives {
+        summary += &format!("{}\n", human::visible(survives));
+    }
     if !cluster.cordoned.is_empty() {
         let nodes: Vec<_> = cluster.cordoned.iter().map(|node| human::visible(node)).collect();
         summary += &format!("cordoned: {}\n", nodes.join(", "));
@@ -185,6 +188,7 @@ mod tests {
             shards: (0..2).map(shard).collect(),
             warnings: Vec::new(),
             copies: Vec::new(),
+            survives: None,
         };
         usage_summary(&cluster, &health)
     }
