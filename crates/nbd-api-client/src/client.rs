@@ -222,7 +222,10 @@ impl Client {
         // A change without a key may have taken effect, so only its caller may repeat it.
         let may_repeat = self.choice.has_several() && (!changes || key.is_some());
         match send(self.pick(&agent)?) {
-            Err(error) if may_repeat && error.is_unavailable() => send(self.pick(&agent)?),
+            Err(error) if may_repeat && error.is_unavailable() => {
+                let repeated = self.pick(&agent).and_then(send);
+                repeated.map_err(|second| if changes { error.or_later(second) } else { second })
+            }
             Err(error) => self.secure_after(error)?.call(method, url, body, key),
             result => result,
         }

@@ -87,6 +87,18 @@ impl Error {
             _ => false,
         }
     }
+
+    /// The error to report after two attempts at a change. If the first one has reached a server,
+    /// a later outage must not hide that the change may still happen.
+    pub(crate) fn or_later(self, later: Self) -> Self {
+        let hides_first = match (&self, &later) {
+            (Self::Transport(first), _) if first.was_never_sent() => false,
+            (_, Self::Transport(second)) => !second.may_still_happen(),
+            (Self::Transport(_), _) => later.is_unavailable(),
+            _ => false,
+        };
+        if hides_first { self } else { later }
+    }
 }
 
 impl TransportError {
@@ -95,6 +107,10 @@ impl TransportError {
         // These two can also occur after the request was sent.
         client::refusal(&self.cause)
             .filter(|refusal| !matches!(refusal.reason, Reason::Closed | Reason::Protocol))
+    }
+
+    fn may_still_happen(&self) -> bool {
+        self.changes && self.tls_refusal().is_none() && !self.was_never_sent()
     }
 
     fn was_never_sent(&self) -> bool {
@@ -113,7 +129,7 @@ impl fmt::Display for TransportError {
         let (server, reason) = (&self.server, reason(&self.cause));
         if let Some(refusal) = self.tls_refusal() {
             write!(f, "no TLS connection to {server}: {refusal}")
-        } else if self.changes && !self.was_never_sent() {
+        } else if self.may_still_happen() {
             write!(f, "no answer from {server}: {reason}. The change may still happen")
         } else {
             write!(f, "no control API at {server}: {reason}")

@@ -136,6 +136,15 @@ fn only_a_harmless_request_is_repeated_after_a_lost_answer() {
 }
 
 #[test]
+fn a_change_may_still_happen_if_no_server_takes_its_repetition() {
+    let server =
+        ScriptedServer::start([Reply::new(200, ""), Reply::default(), Reply::new(503, "")]);
+    let client = client(&format!("{},127.0.0.1:{}", server.url, free_port()));
+    let error = client.create(&volumes(), &1, Some("key")).unwrap_err().to_string();
+    assert!(error.ends_with("The change may still happen"), "{error}");
+}
+
+#[test]
 fn the_error_names_all_servers_if_none_answers() {
     let list = format!("http://127.0.0.1:{},http://127.0.0.1:{}", free_port(), free_port());
     let error = client(&list).delete(&volumes()).unwrap_err();
