@@ -3,6 +3,7 @@
 //! Each action has one address. GET shows its form, and POST makes the change.
 
 use nbd_api::command::Command;
+use nbd_api::enrolment::InvitationKind;
 
 use crate::form::FormValues;
 use crate::link;
@@ -34,6 +35,13 @@ pub(crate) const BULK_SNAPSHOT: &str = "/console/volumes/selected/snapshot";
 pub(crate) const BULK_LABEL: &str = "/console/volumes/selected/label";
 pub(crate) const BULK_DELETE: &str = "/console/volumes/selected/delete";
 const LEADER: &str = "/console/shards/leader";
+pub(crate) const ADD_MACHINE: &str = "/console/nodes/add";
+pub(crate) const INVITE_CLIENT: &str = "/console/access/invite-client";
+pub(crate) const INVITE_ADMIN: &str = "/console/access/invite-admin";
+const REMOVE_INVITATION: &str = "/console/access/remove-invitation";
+pub(crate) const CREATE_TOKEN: &str = "/console/access/create-token";
+const REMOVE_TOKEN: &str = "/console/access/remove-token";
+const REVOKE: &str = "/console/access/revoke";
 
 /// A change of several volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,11 +83,16 @@ pub enum Action {
     // The id and the name of each volume.
     Bulk { change: Bulk, volumes: Vec<(String, String)> },
     MoveLeader { shard: String },
+    Invite { kind: InvitationKind },
+    RemoveInvitation { id: String },
+    CreateToken,
+    RemoveToken { name: String },
+    Revoke { name: String },
 }
 
 impl Action {
     /// The paths of all actions.
-    pub const PATHS: [&str; 27] = [
+    pub const PATHS: [&str; 34] = [
         CREATE,
         GROW,
         LIMIT,
@@ -107,6 +120,13 @@ impl Action {
         BULK_LABEL,
         BULK_DELETE,
         LEADER,
+        ADD_MACHINE,
+        INVITE_CLIENT,
+        INVITE_ADMIN,
+        REMOVE_INVITATION,
+        CREATE_TOKEN,
+        REMOVE_TOKEN,
+        REVOKE,
     ];
 
     /// The action at `path`. `parameter` gives all values of a name. Returns `None` if the path is
@@ -152,6 +172,13 @@ impl Action {
             BULK_LABEL => bulk(Bulk::Label),
             BULK_DELETE => bulk(Bulk::Delete),
             LEADER => Self::MoveLeader { shard: get("shard")? },
+            ADD_MACHINE => Self::Invite { kind: InvitationKind::Machine },
+            INVITE_CLIENT => Self::Invite { kind: InvitationKind::Client },
+            INVITE_ADMIN => Self::Invite { kind: InvitationKind::Admin },
+            REMOVE_INVITATION => Self::RemoveInvitation { id: get("id")? },
+            CREATE_TOKEN => Self::CreateToken,
+            REMOVE_TOKEN => Self::RemoveToken { name: get("name")? },
+            REVOKE => Self::Revoke { name: get("name")? },
             _ => return None,
         })
     }
@@ -191,6 +218,13 @@ impl Action {
                 volumes.iter().fold(path, add)
             }
             Self::MoveLeader { shard } => leader_link(shard),
+            Self::Invite { kind: InvitationKind::Machine } => ADD_MACHINE.to_owned(),
+            Self::Invite { kind: InvitationKind::Client } => INVITE_CLIENT.to_owned(),
+            Self::Invite { kind: InvitationKind::Admin } => INVITE_ADMIN.to_owned(),
+            Self::RemoveInvitation { id } => remove_invitation_link(id),
+            Self::CreateToken => CREATE_TOKEN.to_owned(),
+            Self::RemoveToken { name } => remove_token_link(name),
+            Self::Revoke { name } => revoke_link(name),
         }
     }
 
@@ -225,6 +259,9 @@ impl Action {
             Self::KeepDeleted => (link::DELETED.to_owned(), "keeping"),
             Self::Bulk { .. } => (link::VOLUMES.to_owned(), "all-done"),
             Self::MoveLeader { shard } => (link::shard(shard), "leader-moved"),
+            Self::Invite { .. } | Self::CreateToken => (link::ACCESS.to_owned(), "granted"),
+            Self::RemoveInvitation { .. } => (link::ACCESS.to_owned(), "uninvited"),
+            Self::RemoveToken { .. } | Self::Revoke { .. } => (link::ACCESS.to_owned(), "revoked"),
         };
         link::with(&page, &[("done", done)])
     }
@@ -262,6 +299,9 @@ impl Action {
             "keeping" => "The new time applies to volumes that are deleted from now on.",
             "all-done" => "The change is done for each selected volume that still had its name.",
             "leader-moved" => "The shard has its new leader.",
+            "granted" => "The new entry is in its list, without its secret.",
+            "uninvited" => "The invitation was removed.",
+            "revoked" => "All processes have confirmed the revocation.",
             _ => return None,
         })
     }
@@ -292,7 +332,13 @@ impl Action {
             | Self::UncordonNode { .. }
             | Self::SetZone { .. }
             | Self::RemoveNode { .. }
+            | Self::Invite { kind: InvitationKind::Machine }
             | Self::SetPlacement => link::NODES.to_owned(),
+            Self::Invite { .. }
+            | Self::RemoveInvitation { .. }
+            | Self::CreateToken
+            | Self::RemoveToken { .. }
+            | Self::Revoke { .. } => link::ACCESS.to_owned(),
             Self::CancelOperation { .. } => link::OPERATIONS.to_owned(),
         }
     }
@@ -381,6 +427,23 @@ impl Action {
             Self::MoveLeader { shard } => {
                 Command::new("shard transfer", &[shard, or(&values.node, "NODE")])
             }
+            Self::Invite { kind } => {
+                let arguments = [kind.as_str(), or(&values.name, "NAME")];
+                let is_unnamed = *kind == InvitationKind::Machine && values.name.is_empty();
+                Command::new("invite", if is_unnamed { &arguments[..1] } else { &arguments[..] })
+                    .option("--project", &values.project)
+                    .option("--for", &values.valid_for)
+                    .option("--uses", &values.uses)
+                    .flag("--replace", values.replace)
+            }
+            Self::RemoveInvitation { id } => Command::new("invite rm", &[id]),
+            Self::CreateToken => Command::new(
+                "token create",
+                &[or(&values.role, "reader"), or(&values.name, "NAME")],
+            )
+            .option("--project", &values.project),
+            Self::RemoveToken { name } => Command::new("token rm", &[name]),
+            Self::Revoke { name } => Command::new("ca revoke", &[name]),
             Self::Bulk { change, volumes } => {
                 let command = |(_, name): &(_, String)| match change {
                     Bulk::Snapshot => {
@@ -483,4 +546,16 @@ pub(crate) fn purge_link(volume: &str, id: &str) -> String {
 
 pub(crate) fn leader_link(shard: impl ToString) -> String {
     link::with(LEADER, &[("shard", &shard.to_string())])
+}
+
+pub(crate) fn remove_invitation_link(id: &str) -> String {
+    link::with(REMOVE_INVITATION, &[("id", id)])
+}
+
+pub(crate) fn remove_token_link(name: &str) -> String {
+    link::with(REMOVE_TOKEN, &[("name", name)])
+}
+
+pub(crate) fn revoke_link(name: &str) -> String {
+    link::with(REVOKE, &[("name", name)])
 }

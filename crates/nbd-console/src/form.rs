@@ -2,6 +2,7 @@
 
 use askama::Template;
 use nbd_api::command::Command;
+use nbd_api::enrolment::InvitationKind;
 use nbd_api::{Problem, ProblemType, Snapshot, VolumeDetails};
 
 use crate::format::{Number as _, Text as _};
@@ -10,7 +11,7 @@ use crate::{Action, Bulk, Frame};
 /// What a user has entered. Each action uses some of the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FormValues {
-    /// The name of a new volume or snapshot.
+    /// The name of a new volume, snapshot, token, client or machine.
     pub name: String,
     /// A size with its unit.
     pub size: String,
@@ -37,6 +38,16 @@ pub struct FormValues {
     pub placement: String,
     /// How long a node may be silent, with a unit.
     pub replace_after: String,
+    /// The project to which a client or token is restricted.
+    pub project: String,
+    /// What a token allows: `reader` or `admin`.
+    pub role: String,
+    /// How long an invitation is valid, with a unit.
+    pub valid_for: String,
+    /// How many machines can join with an invitation.
+    pub uses: String,
+    /// Whether an invitation is for a name that is in use.
+    pub replace: bool,
     /// Whether to delete a volume or snapshot that has clients.
     pub force: bool,
     /// Whether to delete a volume's snapshots with it.
@@ -65,6 +76,11 @@ impl FormValues {
             zone: get("zone"),
             placement: get("placement"),
             replace_after: get("replace_after_seconds"),
+            project: get("project"),
+            role: get("role"),
+            valid_for: get("seconds"),
+            uses: get("uses"),
+            replace: field("replace") == Some("true"),
             force: field("force") == Some("true"),
             with_snapshots: field("with_snapshots") == Some("true"),
             when_unused: field("when_unused") == Some("true"),
@@ -150,18 +166,29 @@ impl FormPage {
             Action::RemoveNode { .. } => "Remove node",
             Action::SetPlacement => "Change placement",
             Action::CancelOperation { .. } => "Cancel operation",
+            Action::Invite { .. } => "Create invitation",
+            Action::RemoveInvitation { .. } => "Remove invitation",
+            Action::CreateToken => "Create token",
+            Action::RemoveToken { .. } => "Remove token",
+            Action::Revoke { .. } => "Revoke",
         }
     }
 
     fn title(&self) -> String {
         let object = match &self.action {
             Action::CreateVolume => return "Create a volume".to_owned(),
+            Action::Invite { kind: InvitationKind::Machine } => return "Add a machine".to_owned(),
+            Action::Invite { kind: InvitationKind::Client } => return "Invite a client".to_owned(),
+            Action::Invite { kind: InvitationKind::Admin } => return "Invite an admin".to_owned(),
+            Action::CreateToken => return "Create a token".to_owned(),
             Action::GrowVolume { name }
             | Action::DeleteVolume { name, .. }
             | Action::CloneVolume { source: name }
             | Action::FlattenVolume { name }
             | Action::EditVolume { name }
             | Action::RenameVolume { name }
+            | Action::RemoveToken { name }
+            | Action::Revoke { name }
             | Action::UndeleteVolume { name, .. }
             | Action::PurgeVolume { name, .. } => name.short(),
             Action::RollBack { volume, snapshot } => {
@@ -174,7 +201,9 @@ impl FormPage {
                 format!("of {}", volume.short())
             }
             Action::DeleteSnapshot { volume, name, .. } => format!("{volume}@{name}").short(),
-            Action::EndSession { id, .. } | Action::CancelOperation { id } => id.short(),
+            Action::EndSession { id, .. }
+            | Action::CancelOperation { id }
+            | Action::RemoveInvitation { id } => id.short(),
             Action::DrainNode { node }
             | Action::UncordonNode { node }
             | Action::RemoveNode { node } => node.short(),
@@ -195,6 +224,8 @@ impl FormPage {
                 | Action::DeleteSnapshot { .. }
                 | Action::EndSession { .. }
                 | Action::RemoveNode { .. }
+                | Action::RemoveToken { .. }
+                | Action::Revoke { .. }
                 | Action::PurgeVolume { .. }
                 | Action::Bulk { change: Bulk::Delete, .. }
         )
@@ -249,6 +280,10 @@ impl FormPage {
             "replace_after_seconds",
             "keep_deleted_seconds",
             "snapshot_schedule",
+            "project",
+            "role",
+            "seconds",
+            "uses",
         ];
         if fields.iter().any(|field| self.error(field).is_some()) {
             return Some("Nothing was changed. Correct the marked fields.".to_owned());

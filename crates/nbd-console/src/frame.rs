@@ -66,6 +66,7 @@ impl Frame {
             ("History", link::HISTORY),
             ("Events", link::EVENTS),
             ("Operations", link::OPERATIONS),
+            ("Access", link::ACCESS),
         ];
         let is_shown =
             |path| !self.has_project || (path != link::START && link::is_for_projects(path));

@@ -6,6 +6,7 @@
 //!
 //! - [`pages`]: the pages that show the cluster; [`Frame`]: what all pages have in common.
 //! - [`history_pages`]: charts, events and capacity; `chart` draws the charts.
+//! - [`access_pages`]: clients, invitations and tokens.
 //! - [`Action`] and [`FormPage`]: the changes, their forms and their `nbdctl` commands.
 //! - [`link`]: the addresses of the pages.
 //! - [`assets`]: the style sheet, the script and the icon.
@@ -15,6 +16,7 @@
 
 #![warn(missing_docs)]
 
+pub mod access_pages;
 pub mod assets;
 pub mod history_pages;
 pub mod link;

@@ -39,6 +39,8 @@ pub const EVENTS: &str = "/console/events";
 pub const MANUAL: &str = "/console/manual";
 /// The list of running operations.
 pub const OPERATIONS: &str = "/console/operations";
+/// The lists of certificates, invitations and tokens.
+pub const ACCESS: &str = "/console/access";
 /// The login form.
 pub const LOGIN: &str = "/console/login";
 /// The target of the logout button.

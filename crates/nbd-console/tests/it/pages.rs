@@ -1,5 +1,6 @@
 //! Renders pages from values in the JSON format of the control API.
 
+use nbd_console::access_pages::*;
 use nbd_console::history_pages::*;
 use nbd_console::pages::*;
 use nbd_console::{Action, FormPage, FormValues, Frame, PAGE_ROWS, assets, link};
@@ -94,6 +95,20 @@ fn capacity(text: &str) -> nbd_api::Capacity {
     .unwrap()
 }
 
+fn access(text: &str) -> AccessLists {
+    let time = "2026-01-31T13:00:00Z";
+    let certificates = json!([{"name": text, "role": "client", "project": text, "serial": text,
+        "hosts": [], "ca": text, "issued_at": time, "expires_at": time, "superseded": false}]);
+    let invitations = json!([{"id": text, "kind": "client", "name": text, "project": text,
+        "expires": time, "uses_left": 1, "replace": true}]);
+    let tokens = json!([{"name": text, "role": "admin", "project": text, "created_at": time}]);
+    AccessLists {
+        certificates: from_value(certificates).unwrap(),
+        invitations: from_value(invitations).unwrap(),
+        tokens: from_value(tokens).unwrap(),
+    }
+}
+
 /// The start page of a cluster whose shards have this health.
 fn start(shards: Value, warnings: Value) -> StartPage {
     let health = json!({"status": "ok", "shards": shards, "warnings": warnings});
@@ -127,7 +142,8 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
         deleted[field] = json!("2026-01-31T13:00:00Z");
     }
     let owned = || text.to_owned();
-    let pages: [&dyn ToString; 12] = [
+    let pages: [&dyn ToString; 13] = [
+        &AccessPage { frame: frame(), lists: Some(access(text)) },
         &HistoryPage {
             frame: frame(),
             node: owned(),
@@ -345,6 +361,13 @@ fn each_form_shows_its_command() {
             "nbdctl volume set b",
             "nbdctl volume rm b",
             "nbdctl shard transfer 'a b' 'a b'",
+            "nbdctl invite machine 'a b' --project 'a b' --for 'a b' --uses 'a b'",
+            "nbdctl invite client 'a b' --project 'a b' --for 'a b' --uses 'a b'",
+            "nbdctl invite admin 'a b' --project 'a b' --for 'a b' --uses 'a b'",
+            "nbdctl invite rm 'a b'",
+            "nbdctl token create 'a b' 'a b' --project 'a b'",
+            "nbdctl token rm 'a b'",
+            "nbdctl ca revoke 'a b'",
         ]
     );
     let empty = FormPage { values: FormValues::default(), ..form(Action::PATHS[0], "x") };

@@ -12,6 +12,7 @@
 //!
 //! **Invariant:** GET changes nothing. The guard checks the role and the origin of every POST.
 
+mod access;
 mod actions;
 mod bodies;
 mod common;
@@ -82,6 +83,7 @@ pub(super) fn router() -> Router<Arc<Api>> {
         .route(link::VOLUME_HISTORY, get(history_pages::volume_history))
         .route(link::EVENTS, get(history_pages::events))
         .route(link::DELETED, get(history_pages::deleted))
+        .route(link::ACCESS, get(access::page))
         .route(link::LOGIN, get(login::form).post(login::log_in))
         .route(link::LOGOUT, post(login::log_out));
     for path in Action::PATHS {

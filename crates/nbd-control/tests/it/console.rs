@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::fake::{Fixture, Mode, wait_for};
 
-const PAGES: [&str; 8] = [
+const PAGES: [&str; 9] = [
     "/console",
     "/console/volumes",
     "/console/volumes/show?name=v",
@@ -22,6 +22,7 @@ const PAGES: [&str; 8] = [
     "/console/nodes",
     "/console/operations",
     "/console/events",
+    "/console/access",
 ];
 
 /// Valid parameters and values for all actions, except the id of a session or an operation.
@@ -275,6 +276,15 @@ fn forms_change_sessions_nodes_and_replicas() {
     let end = format!("/console/clients/end?id={:032x}", 7);
     assert!(fixture.get("/console/clients").body.contains(&end));
     assert!(change(&fixture, &format!("{end}&shard=0"), "").contains("No client is attached."));
+}
+
+#[test]
+fn a_cluster_without_an_access_record_says_why_it_cannot_invite() {
+    let fixture = Fixture::new(1, &[]);
+    for path in ["/console/access", "/console/nodes/add"] {
+        let page = fixture.get(path).body;
+        assert!(page.contains("<code>nbdctl ca adopt --dir DIR</code>"), "{page}");
+    }
 }
 
 #[test]

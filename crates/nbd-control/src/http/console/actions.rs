@@ -6,10 +6,12 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
 use nbd_api::{ProblemType, Snapshot, VolumeDetails};
-use nbd_console::{Action, Bulk, FormPage, FormValues, Frame, PAGE_ROWS};
+use nbd_console::access_pages::{NO_RECORD, Receipt, ReceiptPage};
+use nbd_console::{Action, Bulk, FormPage, FormValues, Frame, PAGE_ROWS, link};
 use nbd_rpc::v1;
 use serde_json::Map;
 
+use super::access;
 use super::bodies::{
     audited, fill_fields, key_header, new_limits, new_settings, new_snapshot, new_volume, object,
     volume_changes, with_size,
@@ -19,7 +21,7 @@ use super::values::{Submitted, fields, params};
 use crate::http::input::{self, AuditBody, Body, OptionalBody, Params, Segments};
 use crate::http::problem::{AuditOutcome, status_and_title};
 use crate::http::{
-    clones, naming, nodes, operations, placement, sessions, shards, snapshots, volumes,
+    clones, invitations, naming, nodes, operations, placement, sessions, shards, snapshots, volumes,
 };
 use crate::overview::{leader, members, node_of};
 use crate::service::problem::ErrorResponse;
@@ -66,7 +68,15 @@ pub(super) async fn submit(
     let values = FormValues::parse(|name| fields.one(name));
     audit_body.set(&audited(&values));
     let problem = match run(&api, action.clone(), &values).await {
-        Ok(()) => return Ok(Redirect::to(&action.result_link(&values)).into_response()),
+        Ok(Some(receipt)) => {
+            let next = match receipt {
+                // The notice of the result link would say that all processes have confirmed.
+                Receipt::Revocation(_) => link::ACCESS.to_owned(),
+                Receipt::Invitation(_) | Receipt::Token(_) => action.result_link(&values),
+            };
+            return Ok(html(&ReceiptPage { frame, receipt, next }));
+        }
+        Ok(None) => return Ok(Redirect::to(&action.result_link(&values)).into_response()),
         // No other values would help.
         Err(failure) if failure.is_not_found() => return Err(failure),
         Err(failure) => failure.problem().clone(),
@@ -177,6 +187,13 @@ async fn add_subject(api: &Scope, page: &mut FormPage) -> Result<(), ErrorRespon
             let blockers = check.blockers.iter().filter(|blocker| blocker.hosted);
             page.cautions = blockers.map(|it| format!("without {node}, {}", it.reason)).collect();
         }
+        Action::Invite { .. }
+        | Action::RemoveInvitation { .. }
+        | Action::CreateToken
+        | Action::RemoveToken { .. }
+        | Action::Revoke { .. } => {
+            page.cautions.extend(api.access_record().is_none().then(|| NO_RECORD.to_owned()));
+        }
         Action::CreateVolume
         | Action::EndSession { .. }
         | Action::SplitShard { .. }
@@ -279,11 +296,15 @@ fn replaced() -> ErrorResponse {
     ErrorResponse::not_found("the volume was deleted, and another volume has its name now")
 }
 
-async fn run(api: &Scope, action: Action, values: &FormValues) -> Result<(), ErrorResponse> {
+async fn run(
+    api: &Scope,
+    action: Action,
+    values: &FormValues,
+) -> Result<Option<Receipt>, ErrorResponse> {
     let (scope, none) = (api.clone(), params(&[]));
     let new_name = || object([("name", values.name.clone().into())]);
     let node = || object([("node", values.node.clone().into())]);
-    match action {
+    let done = match action {
         Action::CreateVolume => {
             volumes::create(scope, none, key_header(values), new_volume(values)).await.map(drop)
         }
@@ -365,5 +386,13 @@ async fn run(api: &Scope, action: Action, values: &FormValues) -> Result<(), Err
         Action::CancelOperation { id } => {
             operations::cancel(scope, Segments(id), none).await.map(drop)
         }
-    }
+        Action::RemoveInvitation { id } => {
+            invitations::delete(scope, Segments(id), none).await.map(drop)
+        }
+        Action::Invite { kind } => return access::invite(scope, kind, values).await,
+        Action::CreateToken => return access::create_token(scope, values).await,
+        Action::RemoveToken { name } => return access::remove_token(scope, name).await,
+        Action::Revoke { name } => return access::revoke(scope, name).await,
+    };
+    done.map(|()| None)
 }

@@ -1,6 +1,7 @@
 //! Turns the values of a form into the request for a handler of the API, and back.
 
 use axum::http::HeaderMap;
+use nbd_api::enrolment::InvitationKind;
 use nbd_api::{IDEMPOTENCY_KEY, Volume, VolumeDetails};
 use nbd_console::{Action, FormPage, FormValues};
 use nbd_service::{ByteSize, HumanDuration};
@@ -88,7 +89,6 @@ pub(super) fn new_snapshot(values: &FormValues) -> OptionalBody {
     OptionalBody(reject_bad_label(Fields::new(object), values))
 }
 
-/// People write times with units, and the API takes seconds.
 pub(super) fn new_settings(values: &FormValues) -> Result<Body, ErrorResponse> {
     let mut object = Map::new();
     if !values.placement.is_empty() {
@@ -99,12 +99,49 @@ pub(super) fn new_settings(values: &FormValues) -> Result<Body, ErrorResponse> {
         ("keep_deleted_seconds", &values.keep_deleted),
     ];
     for (field, text) in times.into_iter().filter(|(_, text)| !text.is_empty()) {
-        let time = text.parse::<HumanDuration>();
-        let time =
-            time.map_err(|it| ErrorResponse::invalid(&format!("/{field}"), it.to_string()))?;
-        object.insert(field.to_owned(), time.get().as_secs().into());
+        object.insert(field.to_owned(), seconds(field, text)?);
     }
     Ok(Body(Fields::new(object)))
+}
+
+pub(super) fn new_invitation(
+    kind: InvitationKind,
+    values: &FormValues,
+) -> Result<Body, ErrorResponse> {
+    let mut object = filled(&[
+        ("kind", kind.as_str()),
+        ("name", values.name.as_str()),
+        ("project", values.project.as_str()),
+    ]);
+    object.insert("replace".to_owned(), values.replace.into());
+    if !values.valid_for.is_empty() {
+        object.insert("seconds".to_owned(), seconds("seconds", &values.valid_for)?);
+    }
+    if !values.uses.is_empty() {
+        let uses = values.uses.parse::<u32>();
+        let uses =
+            uses.map_err(|_| ErrorResponse::invalid("/uses", "enter a number, such as 2"))?;
+        object.insert("uses".to_owned(), uses.into());
+    }
+    Ok(Body(Fields::new(object)))
+}
+
+pub(super) fn new_token(FormValues { name, role, project, .. }: &FormValues) -> Body {
+    let texts = [("name", name.as_str()), ("role", role.as_str()), ("project", project.as_str())];
+    Body(Fields::new(filled(&texts)))
+}
+
+/// An object with those fields that are not empty.
+fn filled(texts: &[(&str, &str)]) -> Map<String, Value> {
+    let given = texts.iter().filter(|(_, text)| !text.is_empty());
+    given.map(|&(field, text)| (field.to_owned(), Value::from(text))).collect()
+}
+
+/// People write times with units, and the API takes seconds.
+fn seconds(field: &str, text: &str) -> Result<Value, ErrorResponse> {
+    let time = text.parse::<HumanDuration>();
+    let time = time.map_err(|it| ErrorResponse::invalid(&format!("/{field}"), it.to_string()))?;
+    Ok(time.get().as_secs().into())
 }
 
 /// An object with the field `labels`.
@@ -152,6 +189,11 @@ pub(super) fn audited(values: &FormValues) -> Value {
         replace_after,
         schedule,
         keep_deleted,
+        project,
+        role,
+        valid_for,
+        uses,
+        replace,
         old_labels: _,
         key: _,
     } = values;
@@ -168,11 +210,19 @@ pub(super) fn audited(values: &FormValues) -> Value {
         ("replace_after", replace_after),
         ("schedule", schedule),
         ("keep_deleted", keep_deleted),
+        ("project", project),
+        ("role", role),
+        ("valid_for", valid_for),
+        ("uses", uses),
     ];
     let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
     let texts = texts.map(|(field, text)| (field, Value::from(text.as_str())));
-    let flags =
-        [("force", force), ("with_snapshots", with_snapshots), ("when_unused", when_unused)];
+    let flags = [
+        ("force", force),
+        ("with_snapshots", with_snapshots),
+        ("when_unused", when_unused),
+        ("replace", replace),
+    ];
     let flags = flags.into_iter().filter(|(_, is_set)| **is_set);
     texts.chain(flags.map(|(field, _)| (field, Value::Bool(true)))).collect()
 }

@@ -197,6 +197,8 @@ def watch_a_client() -> None:
     if HAS_JAVASCRIPT:
         assert browser.switch_to.active_element == delete, "a refresh keeps the focus"
     inspect()
+    follow("Access", "Access")
+    inspect()
     for page in ["Clients", "Shards", "Nodes", "Capacity", "Events", "Operations", "Volumes"]:
         follow(page, page)
         inspect()
