@@ -30,6 +30,7 @@ use nbd_service::panics::contained;
 use nbd_service::tasks::TaskSet;
 use nbd_service::trace::in_current_trace;
 
+pub(crate) use self::warnings::access::AccessView;
 use self::warnings::clocks::{ClockOffset, RoundTrip};
 use self::warnings::configuration::OwnConfiguration;
 use crate::cluster::{CallError, Cluster, NewShard};
@@ -52,6 +53,8 @@ pub(crate) struct Overview {
     pub(crate) map: Option<Arc<ClusterMap>>,
     /// `None` unless the planner was asked, and has answered.
     pub(crate) plan: Option<Plan>,
+    /// `None` unless the map has an access record, and the control APIs were asked.
+    pub(crate) access: Option<AccessView>,
     pub(crate) own_configuration: OwnConfiguration,
     pub(crate) own_tls: Option<v1::TlsStatus>,
     pub(crate) token_file_error: Option<String>,

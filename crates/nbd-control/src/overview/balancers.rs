@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use nbd_api::{Balancer, BalancerState};
+use nbd_model::NodeName;
 use nbd_rpc::limits::BALANCER_REPORT_LIFETIME;
 use nbd_rpc::v1::KnownBalancer;
 
@@ -17,7 +18,14 @@ use crate::limits::BALANCER_SILENT_MS_MAX;
 impl Overview {
     /// The load balancers that run or are missing, by name.
     pub(crate) fn balancers(&self) -> Vec<Balancer> {
-        list(self.reports().flat_map(|(_, reply)| reply.known_balancers.clone()).collect())
+        let known = self.reports().flat_map(|(_, reply)| &reply.known_balancers);
+        list(known.filter(|it| is_up(it) || !self.has_left(&it.name)).cloned().collect())
+    }
+
+    /// `init` and `join` name a load balancer after its node, so both leave together.
+    fn has_left(&self, name: &str) -> bool {
+        let map = self.map.as_deref().filter(|map| map.access.is_some());
+        map.is_some_and(|map| name.parse::<NodeName>().is_ok_and(|node| map.is_removed(&node)))
     }
 
     pub(super) fn balancers_with_stale_contacts(&self) -> BTreeSet<&str> {

@@ -3,6 +3,7 @@
 //! Each cause is a pure function of an [`Overview`]. Warnings never change the status, because
 //! scripts depend on it. A missing measurement, as from an earlier release, causes no warning.
 
+pub(super) mod access;
 mod balancers;
 mod certificates;
 pub(super) mod clocks;
@@ -37,6 +38,7 @@ impl Overview {
         warnings.extend(placement::warnings(self));
         warnings.extend(zones::warnings(self));
         warnings.extend(certificates::warnings(self));
+        warnings.extend(access::warnings(self));
         warnings.extend(projects::warnings(self));
         warnings.extend(schedules::warnings(self));
         warnings.extend(copies::warnings(self));

@@ -16,7 +16,7 @@ pub(super) type Answer = Result<Response, ErrorResponse>;
 /// Asks all shards and nodes. The cost does not depend on the number of volumes.
 pub(super) async fn survey(api: &Api) -> Overview {
     let time = api.list_deadline().min(OVERVIEW_DEADLINE);
-    Overview::with_plan(&api.cluster, time).await.with_own_files(&api.cluster, api.tokens.as_ref())
+    summary::survey(api, time).await
 }
 
 /// Adds the cluster's health to the header of a page.

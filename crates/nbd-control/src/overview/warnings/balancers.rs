@@ -26,8 +26,14 @@ fn uncertified(overview: &Overview) -> Vec<HealthWarning> {
         let name = &listener.name;
         let message =
             format!("the certificate of the load balancer {name} lacks its address {host}");
-        let renew = Command::new("ca renew", &[nbd_ca::BALANCER]).option("--host", host).line(None);
-        let advice = format!("run `{renew}`, and copy the directory to that machine");
+        let is_enrolled = overview.is_enrolled(name);
+        let holder = if is_enrolled { format!("lb.{name}") } else { nbd_ca::BALANCER.to_owned() };
+        let renew = Command::new("ca renew", &[holder.as_str()]).option("--host", host).line(None);
+        let advice = if is_enrolled {
+            format!("run `{renew}` on {name}")
+        } else {
+            format!("run `{renew}`, and copy the directory to that machine")
+        };
         Some(warning("certificate_lacks_address", None, message, advice))
     };
     all.iter().filter_map(check).collect()

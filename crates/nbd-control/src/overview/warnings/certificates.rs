@@ -6,6 +6,7 @@ use nbd_api::HealthWarning;
 use nbd_rpc::v1;
 use nbd_tls::files::{CA_CERT, CA_CRL, SERVER_CERT};
 
+use super::access::FOLLOW_MAP;
 use super::{duration, warning};
 use crate::limits::CERTIFICATE_WARNING_MS;
 use crate::overview::Overview;
@@ -17,37 +18,59 @@ const CHANGE_CA: &str = "start a change of the CA with `nbdctl ca init --next`, 
 const MEND_RENEWAL: &str = "`renew` in policy.toml must name a control API that runs with --ca; \
                             `nbdctl ca renew control --host HOST` adds a missing name";
 const REPLACE: &str = "get a new certificate from its issuer, and replace the file";
+const RENEW_LOCALLY: &str = "run `nbdctl ca renew` on its machine; the log of the process says \
+                             why it has not renewed by itself";
+const ROTATE: &str = "replace the CA with `nbdctl ca rotate`";
+const START_CONTROL: &str = "the control API of the same machine signs: start it, or check its log";
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     warnings_at(overview, u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0))
 }
 
 fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
-    let nodes = overview.reports().map(|(name, it)| (Some(name), name.to_owned(), &it.tls));
+    let nodes = overview
+        .reports()
+        .map(|(name, it)| (Some(name), name.to_owned(), &it.tls, overview.is_enrolled(name)));
     let balancers = overview.reports().flat_map(|(_, reply)| &reply.balancers);
-    let balancers = balancers.map(|it| (None, format!("the load balancer {}", it.name), &it.tls));
-    let own = (None, "the control API".to_owned(), &overview.own_tls);
+    let balancers = balancers.map(|it| {
+        (None, format!("the load balancer {}", it.name), &it.tls, overview.is_enrolled(&it.name))
+    });
+    let access = overview.access.as_ref();
+    let has_machines = access.is_some_and(|it| !it.machines.is_empty());
+    let own = (None, "the control API".to_owned(), &overview.own_tls, has_machines);
     let mut warnings = Vec::new();
     let processes = Vec::from_iter(nodes.chain(balancers).chain([own]));
     // The first list of a CA is empty, so a process may do without it.
     let list_of = |tls: &v1::TlsStatus| Some(tls.revocation_number?.max(1));
-    let newest_list = processes.iter().filter_map(|(_, _, tls)| list_of(tls.as_ref()?)).max();
-    for (node, who, tls) in processes {
+    let newest_list = processes.iter().filter_map(|(_, _, tls, _)| list_of(tls.as_ref()?)).max();
+    let newest_list = access.map(|it| it.revocation_number).or(newest_list);
+    let change_ca = if access.is_some() { ROTATE } else { CHANGE_CA };
+    for (node, who, tls, is_enrolled) in processes {
         let Some(tls) = tls else { continue };
         let v1::TlsWarnings { expiring, reload_error, renewal_error } =
             tls.warnings.clone().unwrap_or_else(|| of_earlier_release(tls.expires_ms, now_ms));
+        let (renew, mend_renewal) =
+            if is_enrolled { (RENEW_LOCALLY, START_CONTROL) } else { (RENEW, MEND_RENEWAL) };
         for certificate in &expiring {
-            let (message, advice) = describe(certificate, &who, now_ms);
+            let message = describe(certificate, &who, now_ms);
+            let advice = match (certificate.file.as_str(), certificate.ca) {
+                (SERVER_CERT, false) => renew,
+                (CA_CERT, _) => change_ca,
+                _ => REPLACE,
+            };
             warnings.push(warning("certificate_expires", node, message, advice.to_owned()));
         }
         if list_of(tls).is_some_and(|number| Some(number) < newest_list) {
             let message = format!("{who} has an old revocation list, and may admit revoked keys");
-            let advice = format!("copy the newest {CA_CRL} to its TLS directory");
+            let advice = match access {
+                Some(_) => FOLLOW_MAP.to_owned(),
+                None => format!("copy the newest {CA_CRL} to its TLS directory"),
+            };
             warnings.push(warning("revocations_outdated", node, message, advice));
         }
         if !renewal_error.is_empty() {
             let message = format!("{who} cannot renew its certificate at {renewal_error}");
-            warnings.push(warning("renewal_fails", node, message, MEND_RENEWAL.to_owned()));
+            warnings.push(warning("renewal_fails", node, message, mend_renewal.to_owned()));
         }
         if !reload_error.is_empty() {
             let message = format!("{who} {reload_error}");
@@ -67,19 +90,18 @@ fn of_earlier_release(expires_ms: u64, now_ms: u64) -> v1::TlsWarnings {
     v1::TlsWarnings { expiring: Vec::from_iter(is_due.then_some(own)), ..<_>::default() }
 }
 
-/// Returns the message and the advice.
-fn describe(expiring: &v1::ExpiringCertificate, who: &str, now_ms: u64) -> (String, &'static str) {
+fn describe(expiring: &v1::ExpiringCertificate, who: &str, now_ms: u64) -> String {
     let when = match expiring.expires_ms.checked_sub(now_ms) {
         Some(left) => format!("expires in {}", duration(left)),
         None => format!("expired {} ago", duration(now_ms - expiring.expires_ms)),
     };
-    let (what, advice) = match (expiring.file.as_str(), expiring.ca) {
-        (SERVER_CERT, false) => ("the certificate".to_owned(), RENEW),
-        (CA_CERT, _) => (format!("a CA in {CA_CERT}"), CHANGE_CA),
-        (file, true) => (format!("an intermediate CA in {file}"), REPLACE),
-        (file, false) => (format!("the certificate in {file}"), REPLACE),
+    let what = match (expiring.file.as_str(), expiring.ca) {
+        (SERVER_CERT, false) => "the certificate".to_owned(),
+        (CA_CERT, _) => format!("a CA in {CA_CERT}"),
+        (file, true) => format!("an intermediate CA in {file}"),
+        (file, false) => format!("the certificate in {file}"),
     };
-    (format!("{what} of {who} {when}"), advice)
+    format!("{what} of {who} {when}")
 }
 
 #[cfg(test)]

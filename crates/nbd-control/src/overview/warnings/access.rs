@@ -1,0 +1,113 @@
+//! Control APIs that do not follow the access record, and an unfinished change of the CA.
+
+use nbd_api::HealthWarning;
+use nbd_api::access::{ControlProcess, RotationStep};
+
+use super::{Overview, warning};
+
+/// The advice for a process whose revocation list is older than that of the record.
+pub(super) const FOLLOW_MAP: &str = "it takes the list from the cluster within seconds; if not, \
+    check its log, its link to the nodes, and that it can write to its TLS directory";
+
+/// What health needs of the access record.
+#[derive(Debug)]
+pub(crate) struct AccessView {
+    pub(crate) revocation_number: u64,
+    pub(crate) rotation: RotationStep,
+    /// The machines that `init` or `join` has set up, with the answers of their control APIs.
+    pub(crate) machines: Vec<(String, Result<ControlProcess, String>)>,
+}
+
+impl Overview {
+    /// Whether `init` or `join` has set up the node or load balancer of this name.
+    pub(super) fn is_enrolled(&self, name: &str) -> bool {
+        self.access.iter().flat_map(|it| &it.machines).any(|(machine, _)| machine == name)
+    }
+}
+
+pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
+    let Some(access) = &overview.access else { return Vec::new() };
+    let mut warnings = Vec::new();
+    for (machine, answer) in &access.machines {
+        let mut warn = |kind: &str, problem: &str, advice: &str| {
+            let message = format!("the control API of {machine} {problem}");
+            warnings.push(warning(kind, Some(machine), message, advice.to_owned()));
+        };
+        match answer {
+            Ok(process) => {
+                if process.revocation_number.max(1) < access.revocation_number {
+                    let problem = "has an old revocation list, and may admit revoked keys";
+                    warn("revocations_outdated", problem, FOLLOW_MAP);
+                }
+                if !process.has_ca_keys {
+                    let advice = "it fetches the key from another control API: start all of them, \
+                                  and check its log";
+                    warn("ca_key_missing", "lacks a key of the CA", advice);
+                }
+            }
+            Err(reason) => {
+                let advice = match overview.nodes.get(machine).map(|node| node.answer.is_ok()) {
+                    Some(true) => "start it, or check its log and the firewall".to_owned(),
+                    // Health already names a machine that is down.
+                    Some(false) => continue,
+                    None => format!(
+                        "the machine has no node either: repeat `nbdctl join` there, or run \
+                         `nbdctl ca revoke {machine}`"
+                    ),
+                };
+                warn("control_silent", &format!("does not answer: {reason}"), &advice);
+            }
+        }
+    }
+    if access.rotation != RotationStep::None {
+        let message = "a change of the CA is unfinished, so the old CA is still trusted".to_owned();
+        let advice = "continue it with `nbdctl ca rotate`, which names who is missing".to_owned();
+        warnings.push(warning("rotation_unfinished", None, message, advice));
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_rpc::v1;
+
+    use super::super::tests::{messages, overview};
+    use super::*;
+
+    fn process(revocation_number: u64, has_ca_keys: bool) -> ControlProcess {
+        let [version, instance, serial] = [""; 3].map(str::to_owned);
+        ControlProcess { version, instance, map_version: 1, revocation_number, serial, has_ca_keys }
+    }
+
+    #[test]
+    fn each_control_api_that_lags_is_named_unless_its_machine_is_down() {
+        let mut overview = overview([None, None, None, None]);
+        overview.nodes.get_mut("n4").unwrap().answer = Err("refused".to_owned());
+        let silent = || Err("refused".to_owned());
+        let answers = [Ok(process(3, true)), Ok(process(2, false)), silent(), silent()];
+        let machines = overview.nodes.keys().cloned().zip(answers).collect();
+        let rotation = RotationStep::Trust;
+        overview.access = Some(AccessView { revocation_number: 3, rotation, machines });
+        assert_eq!(
+            messages(&overview),
+            [
+                "the control API of n2 has an old revocation list, and may admit revoked keys",
+                "the control API of n2 lacks a key of the CA",
+                "the control API of n3 does not answer: refused",
+                "a change of the CA is unfinished, so the old CA is still trusted",
+            ]
+        );
+    }
+
+    #[test]
+    fn a_list_is_old_even_if_no_process_has_that_of_the_record() {
+        let mut overview = overview([None]);
+        let tls =
+            v1::TlsStatus { expires_ms: u64::MAX, revocation_number: Some(2), ..<_>::default() };
+        overview.own_tls = Some(tls);
+        assert_eq!(overview.warnings(), []);
+        let (rotation, machines) = (RotationStep::None, Vec::new());
+        overview.access = Some(AccessView { revocation_number: 3, rotation, machines });
+        assert_eq!(overview.warnings()[0].advice, FOLLOW_MAP);
+    }
+}
