@@ -116,7 +116,10 @@ pub(super) async fn cluster_health(
 /// a dead machine delays the answer only once.
 pub(super) async fn survey(api: &Api, time: Duration) -> Overview {
     let (overview, access) = tokio::join!(Overview::with_plan(&api.cluster, time), access(api));
-    Overview { access, ..overview }.with_own_files(&api.cluster, api.tokens.as_ref())
+    let mut overview = overview.with_own_files(&api.cluster, api.tokens.as_ref());
+    let recorded = api.access_record().map(|record| record.tokens()).unwrap_or_default();
+    overview.has_project_tokens |= recorded.iter().any(|token| token.project.is_some());
+    Overview { access, lacks_token_file: !api.uses_tokens(), ..overview }
 }
 
 async fn access(api: &Api) -> Option<AccessView> {
