@@ -17,7 +17,7 @@
 //! - [`history`]: events and samples; [`capacity`]: disk space.
 //! - [`operation`]: long-running operations.
 //! - [`placement`]: the planner and its settings.
-//! - [`upgrade`]: format levels.
+//! - [`upgrade`]: format levels; [`restart`]: restarts of machines.
 //! - [`tls`]: the state of TLS.
 //! - [`page`]: paginated lists.
 //! - [`problem`]: errors as problem details (RFC 9457).
@@ -46,6 +46,7 @@ pub mod operation;
 pub mod page;
 pub mod placement;
 pub mod problem;
+pub mod restart;
 pub mod session;
 pub mod settings;
 pub mod shard;

@@ -40,6 +40,12 @@ pub struct ClusterSettings {
     /// The planner gives each shard at least this many voters. With 0, each keeps its own number.
     #[serde(default)]
     pub replicas: u32,
+    /// Whether the first attach creates a volume. Absent while `cluster.toml` decides.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auto_create: Option<bool>,
+    /// The size of a volume that is created without one. Absent while `cluster.toml` decides.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_size: Option<u64>,
 }
 
 /// A request to change the settings of the cluster. An absent field keeps its value.
@@ -61,6 +67,14 @@ pub struct UpdateCluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, maximum = 6)]
     pub replicas: Option<u32>,
+    /// Whether the first attach creates a volume. Refused while a node has a `cluster.toml`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub auto_create: Option<bool>,
+    /// The size of a volume that is created without one. Refused while a node has a `cluster.toml`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, minimum = 4096, multiple_of = 512)]
+    pub default_size: Option<u64>,
 }
 
 /// What the planner does next, and what blocks it.

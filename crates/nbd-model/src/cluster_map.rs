@@ -6,6 +6,7 @@
 mod access;
 mod copies;
 mod encoding;
+mod restart;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 pub use self::access::{ACCESS_BYTES_MAX, MapAccess};
 pub use self::copies::{REPLICAS_MAX, ShardCopies};
+pub use self::restart::{REFUSAL_BYTES_MAX, RestartOrder, RestartStage};
 use crate::cluster_id::ClusterId;
 use crate::ids::{NAME_BYTES_MAX, NodeName, ShardId, Term, Zone};
 use crate::limits::TERM_JUMP_MIN;
@@ -86,9 +88,11 @@ pub struct ClusterMap {
     pub removed: Vec<(NodeName, u128)>,
     /// `None` while only files hold the record of the CA.
     pub access: Option<Arc<MapAccess>>,
+    /// `None` before the first `nbdctl cluster restart`.
+    pub restart: Option<Arc<RestartOrder>>,
 }
 
-/// The settings that the map takes from `cluster.toml`.
+/// The settings that the map takes from `cluster.toml`, as long as a node has that file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MapPolicy {
     /// Whether the first attach creates a volume.

@@ -4412,6 +4412,9 @@ pub struct GetNodeReply {
     /// Equal for nodes that count the same free space. 0 if unknown, or with `--capacity`.
     #[prost(fixed64, tag = "53")]
     pub disk_id: u64,
+    /// As `GetMapReply.instance`, if the node obeys orders to restart. Otherwise 0.
+    #[prost(fixed64, tag = "60")]
+    pub restart_instance: u64,
 }
 /// What takes the disk space of a node, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6301,6 +6304,11 @@ pub struct SetClusterRequest {
     /// Likewise. Needs format level 7.
     #[prost(uint32, optional, tag = "5")]
     pub replicas: ::core::option::Option<u32>,
+    /// These two are refused while a node has a `cluster.toml`.
+    #[prost(bool, optional, tag = "6")]
+    pub auto_create: ::core::option::Option<bool>,
+    #[prost(uint64, optional, tag = "7")]
+    pub default_size: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetNodeRequest {
@@ -6412,6 +6420,41 @@ pub struct ReserveRecoveryRequest {
     pub shard: u32,
     #[prost(uint64, tag = "3")]
     pub recovery: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OrderRestartRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    #[prost(string, tag = "2")]
+    pub machine: ::prost::alloc::string::String,
+    /// The instances of the processes. 0 leaves a load balancer or control API out.
+    #[prost(fixed64, tag = "3")]
+    pub node: u64,
+    #[prost(fixed64, tag = "4")]
+    pub balancer: u64,
+    #[prost(fixed64, tag = "5")]
+    pub control: u64,
+    /// No process obeys after this time, in milliseconds since 1970.
+    #[prost(uint64, tag = "6")]
+    pub expires_ms: u64,
+    /// Shards with fewer than three voters may pause.
+    #[prost(bool, tag = "7")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AnswerRestartRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// These three identify the order.
+    #[prost(string, tag = "2")]
+    pub machine: ::prost::alloc::string::String,
+    #[prost(fixed64, tag = "3")]
+    pub node: u64,
+    #[prost(uint64, tag = "4")]
+    pub expires_ms: u64,
+    /// Why the node keeps running. Absent if it stops.
+    #[prost(string, optional, tag = "5")]
+    pub refusal: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -6548,6 +6591,34 @@ pub mod map_client {
         ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
             self.0.unary("/cinderblock.v1.Map/ReserveRecovery", request)
         }
+        /// Orders one machine to restart. Fails with FAILED_PRECONDITION until the node that has accepted
+        /// the previous order has returned. Needs format level 7.
+        pub fn order_restart(
+            &mut self,
+            request: impl tonic::IntoRequest<super::OrderRestartRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.call_order_restart(request.into_request())
+        }
+        fn call_order_restart(
+            &mut self,
+            request: Request<super::OrderRestartRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/OrderRestart", request)
+        }
+        /// Records whether the calling node obeys its order. Only the leader of shard 0 accepts the call.
+        /// It fails with FAILED_PRECONDITION if another order has replaced this one.
+        pub fn answer_restart(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AnswerRestartRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.call_answer_restart(request.into_request())
+        }
+        fn call_answer_restart(
+            &mut self,
+            request: Request<super::AnswerRestartRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/AnswerRestart", request)
+        }
     }
 }
 pub mod map_server {
@@ -6599,6 +6670,24 @@ pub mod map_server {
             drop(request);
             async { Err(Status::unimplemented("")) }
         }
+        /// Orders one machine to restart. Fails with FAILED_PRECONDITION until the node that has accepted
+        /// the previous order has returned. Needs format level 7.
+        fn order_restart(
+            &self,
+            request: Request<super::OrderRestartRequest>,
+        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
+        /// Records whether the calling node obeys its order. Only the leader of shard 0 accepts the call.
+        /// It fails with FAILED_PRECONDITION if another order has replaced this one.
+        fn answer_restart(
+            &self,
+            request: Request<super::AnswerRestartRequest>,
+        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
     }
     /// The same methods for a trait object.
     trait Boxed: Send + Sync + 'static {
@@ -6625,6 +6714,14 @@ pub mod map_server {
         fn reserve_recovery(
             &self,
             request: Request<super::ReserveRecoveryRequest>,
+        ) -> Reply<'_, super::MapChanged>;
+        fn order_restart(
+            &self,
+            request: Request<super::OrderRestartRequest>,
+        ) -> Reply<'_, super::MapChanged>;
+        fn answer_restart(
+            &self,
+            request: Request<super::AnswerRestartRequest>,
         ) -> Reply<'_, super::MapChanged>;
     }
     impl<S: Map> Boxed for S {
@@ -6663,6 +6760,18 @@ pub mod map_server {
             request: Request<super::ReserveRecoveryRequest>,
         ) -> Reply<'_, super::MapChanged> {
             Box::pin(Map::reserve_recovery(self, request))
+        }
+        fn order_restart(
+            &self,
+            request: Request<super::OrderRestartRequest>,
+        ) -> Reply<'_, super::MapChanged> {
+            Box::pin(Map::order_restart(self, request))
+        }
+        fn answer_restart(
+            &self,
+            request: Request<super::AnswerRestartRequest>,
+        ) -> Reply<'_, super::MapChanged> {
+            Box::pin(Map::answer_restart(self, request))
         }
     }
     #[derive(Debug, Clone)]
@@ -6715,6 +6824,20 @@ pub mod map_server {
                         .unary(
                             request,
                             |service, request| service.reserve_recovery(request),
+                        )
+                }
+                "/cinderblock.v1.Map/OrderRestart" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.order_restart(request),
+                        )
+                }
+                "/cinderblock.v1.Map/AnswerRestart" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.answer_restart(request),
                         )
                 }
                 _ => unimplemented(),

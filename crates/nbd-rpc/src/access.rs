@@ -25,7 +25,7 @@ use crate::{CallRefusal, RecentWarnings};
 
 /// The roles that may call a method, or all methods of a service. The first match counts. Only
 /// nodes may call what is not listed.
-pub const RULES: [(&str, &[Role]); 24] = [
+pub const RULES: [(&str, &[Role]); 25] = [
     ("RaftTransport", &[Node]),
     ("Chunks", &[Node]),
     ("Session", FRONT_ENDS),
@@ -45,6 +45,7 @@ pub const RULES: [(&str, &[Role]); 24] = [
     ("Admin/Split", &[Node]),
     ("Admin", MANAGERS),
     ("Map/GetMap", &[Node, Balancer, Control, Admin]),
+    ("Map/AnswerRestart", &[Node]),
     ("Map/Register", &[Node]),
     ("Map/ReserveRecovery", &[Node]),
     ("Map/SetAccess", &[Node, Control]),

@@ -10,8 +10,16 @@ use prost_build::{Comments, Method, Service, ServiceGenerator};
 
 /// The calls that a service has gained since it was released. Their methods have a default, so that
 /// earlier implementations of the trait still compile.
-const LATER_CALLS: [&str; 6] =
-    ["GiveUp", "ReserveRecovery", "CreateFilledVolume", "BeginFill", "EndFill", "SetAccess"];
+const LATER_CALLS: [&str; 8] = [
+    "GiveUp",
+    "ReserveRecovery",
+    "CreateFilledVolume",
+    "BeginFill",
+    "EndFill",
+    "SetAccess",
+    "OrderRestart",
+    "AnswerRestart",
+];
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Generator {

@@ -17,6 +17,8 @@
 //! copies:     | shard u32 | voters u8 | recovery number u64 | is refilling u8 |
 //! Optional sections follow in this order, each after its tag u8:
 //! 1, access:  | revision u64 | CA certificates | revocation lists | record |, each after a u32
+//! 2, restart: | machine | node, load balancer and control API, each u64 | expires, ms u64 |
+//!             | force u8 | stage u8 | reason of a refusal, as a name |
 //! A name or zone: | length u8 | text |
 //! ```
 
@@ -26,7 +28,7 @@ use std::time::Duration;
 
 use super::{
     ACCESS_BYTES_MAX, ClusterMap, MAP_BYTES_MAX, MAP_SHARDS_MAX, MapAccess, MapNode, MapPolicy,
-    NODES_MAX, NodeFlags, Placement, ShardCopies,
+    NODES_MAX, NodeFlags, Placement, RestartOrder, RestartStage, ShardCopies,
 };
 use crate::cluster_id::ClusterId;
 use crate::ids::{NodeName, ShardId, Zone};
@@ -42,6 +44,7 @@ const PLACEMENTS: [Placement; 3] = [Placement::Manual, Placement::Auto, Placemen
 const NAMES_MAX: usize = 4 * NODES_MAX;
 
 const ACCESS_TAG: u8 = 1;
+const RESTART_TAG: u8 = 2;
 
 type NodeLists = BTreeMap<ShardId, Vec<NodeName>>;
 
@@ -74,7 +77,7 @@ impl ClusterMap {
         put_count(&mut out, names.len(), NAMES_MAX)?;
         names.iter().try_for_each(|name| put_name(&mut out, name.as_str()))?;
         lists.iter().try_for_each(|lists| put_lists(&mut out, lists, &names))?;
-        let has_sections = self.access.is_some();
+        let has_sections = self.access.is_some() || self.restart.is_some();
         let has_copies = has_sections || self.replicas != 0 || !self.copies.is_empty();
         let has_keep_deleted = has_copies || !self.keep_deleted.is_zero();
         if self.next_shard != 0 || has_keep_deleted {
@@ -97,6 +100,9 @@ impl ClusterMap {
         }
         if let Some(access) = &self.access {
             put_access(&mut out, access)?;
+        }
+        if let Some(order) = &self.restart {
+            put_restart(&mut out, order)?;
         }
         (out.len() <= MAP_BYTES_MAX).then_some(out)
     }
@@ -146,6 +152,7 @@ impl ClusterMap {
         while let Some(tag) = rest.u8() {
             match tag {
                 ACCESS_TAG => map.access = Some(take_access(rest)?.into()),
+                RESTART_TAG => map.restart = Some(take_restart(rest)?.into()),
                 _ => return None,
             }
         }
@@ -197,6 +204,34 @@ fn take_access(rest: &mut Input<'_>) -> Option<MapAccess> {
         revocation_lists: text()?,
         record: text()?,
     })
+}
+
+fn put_restart(out: &mut Vec<u8>, order: &RestartOrder) -> Option<()> {
+    out.push(RESTART_TAG);
+    put_name(out, order.machine.as_str())?;
+    for number in [order.node, order.balancer, order.control, order.expires_ms] {
+        out.extend(number.to_le_bytes());
+    }
+    let (stage, reason) = match &order.stage {
+        RestartStage::Ordered => (0, ""),
+        RestartStage::Accepted => (1, ""),
+        RestartStage::Refused(reason) => (2, reason.as_str()),
+    };
+    out.extend([u8::from(order.force), stage]);
+    put_name(out, reason)
+}
+
+fn take_restart(rest: &mut Input<'_>) -> Option<RestartOrder> {
+    let machine = take_name(rest)?;
+    let (node, balancer, control) = (rest.u64()?, rest.u64()?, rest.u64()?);
+    let (expires_ms, force) = (rest.u64()?, rest.u8()? != 0);
+    let stage = match (rest.u8()?, take_name::<String>(rest)?) {
+        (0, _) => RestartStage::Ordered,
+        (1, _) => RestartStage::Accepted,
+        (2, reason) => RestartStage::Refused(reason),
+        _ => return None,
+    };
+    Some(RestartOrder { machine, node, balancer, control, expires_ms, force, stage })
 }
 
 fn take_list<T, L: FromIterator<T>>(

@@ -89,3 +89,21 @@ fn the_nodes_of_a_machine_share_a_zone_except_on_loopback() {
         assert_eq!(default_zone(&name("n"), grpc).as_str(), zone);
     }
 }
+
+#[test]
+fn each_stage_of_a_restart_survives_the_encoding() {
+    let refused = RestartStage::Refused("x".repeat(REFUSAL_BYTES_MAX));
+    for stage in [RestartStage::Ordered, RestartStage::Accepted, refused] {
+        let order = RestartOrder {
+            machine: name("a"),
+            node: 1,
+            balancer: 2,
+            control: 3,
+            expires_ms: 4,
+            force: true,
+            stage,
+        };
+        let map = ClusterMap { restart: Some(order.into()), ..sample() };
+        assert_eq!(ClusterMap::decode(&map.encode().unwrap()), Some(map));
+    }
+}

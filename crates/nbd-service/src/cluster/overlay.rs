@@ -118,6 +118,7 @@ impl ClusterConfig {
         if map.cluster.replace(id) != Some(id) {
             // The record would send new machines and clients to the original.
             map.access = None;
+            map.restart = None;
             map.nodes.retain(|name, node| {
                 node.flags.has_joined = false;
                 self.node(name).map(|listed| node.addresses = listed.addresses.to_text()).is_some()
