@@ -347,12 +347,14 @@ fn placement_examples() -> [Example; 4] {
         replace_after_seconds: 600,
         keep_deleted_seconds: 86_400,
         replicas: 3,
+        auto_create: Some(false),
+        default_size: Some(1 << 30),
     };
     let update = UpdateCluster {
         placement: Some(Placement::Auto),
         replace_after_seconds: Some(600),
         keep_deleted_seconds: Some(86_400),
-        replicas: None,
+        ..UpdateCluster::default()
     };
     let [kind, from, to, reason] = ["move", "nbd-1-1", "nbd-1-4", "balance"].map(str::to_owned);
     let action = PlannedAction { kind, shard: 0, from, to, reason, bytes: 64 << 20, running: true };

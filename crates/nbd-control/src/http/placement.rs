@@ -13,7 +13,7 @@ use nbd_api::{
 use nbd_model::cluster_map::REPLICAS_MAX;
 use nbd_model::{ClusterMap, NodeName, Zone};
 use nbd_rpc::v1::{self, Event};
-use nbd_service::HumanDuration;
+use nbd_service::{ByteSize, HumanDuration};
 use tokio::time::{sleep, timeout};
 
 use super::input::{Body, Fields, Params, Segments};
@@ -23,7 +23,7 @@ use crate::cluster::CallError;
 use crate::cluster::map::MAP_SHARD;
 use crate::limits::REPLACE_AFTER_SECONDS;
 use crate::operations::OperationId;
-use crate::overview::placement::fetch_plan;
+use crate::overview::placement::{fetch_plan, volume_policy};
 use crate::service::operations::fetch_operation;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
@@ -68,11 +68,20 @@ pub(super) async fn update_cluster(
     let seconds = fields.count("replace_after_seconds", REPLACE_AFTER_SECONDS);
     let keep = fields.count("keep_deleted_seconds", 0..=*REPLACE_AFTER_SECONDS.end());
     let replicas = fields.count("replicas", 0..=REPLICAS_MAX.into());
+    let auto_create = fields.optional_flag("auto_create");
+    let default_size = fields.size_named("default_size");
     fields.finish()?;
     let replace_after_ms = seconds.map_or(0, u64::from) * 1000;
     let keep_deleted_ms = keep.map(|seconds| u64::from(seconds) * 1000);
-    let request =
-        v1::SetClusterRequest { to: None, placement, replace_after_ms, keep_deleted_ms, replicas };
+    let request = v1::SetClusterRequest {
+        to: None,
+        placement,
+        replace_after_ms,
+        keep_deleted_ms,
+        replicas,
+        auto_create,
+        default_size,
+    };
     let deadline = api.deadline();
     let changed = api.cluster.set_cluster(MAP_SHARD, deadline.left(), request).await?;
     let map = api.cluster.await_map(changed.version, deadline.left()).await?;
@@ -81,12 +90,20 @@ pub(super) async fn update_cluster(
         let text = "the setting replicas needs format level 7: run `nbdctl cluster upgrade`";
         return Err(ErrorResponse::conflict(text.to_owned()));
     }
+    let is_ignored = auto_create.is_some_and(|it| it != map.policy.auto_create)
+        || default_size.is_some_and(|it| it != map.policy.default_size);
+    if map.version == changed.version && is_ignored {
+        let text = "the leader of shard 0 cannot set auto-create or default-size: upgrade it";
+        return Err(ErrorResponse::conflict(text));
+    }
     let time = |name, time| format!("{name} to {}", HumanDuration::new(time));
     let changes = [
         (placement != 0).then(|| format!("placement to {}", settings(&map).placement.as_str())),
         seconds.map(|_| time("replace-after", map.replace_after)),
         keep.map(|_| time("keep-deleted", map.keep_deleted)),
         replicas.map(|_| format!("replicas to {}", map.replicas)),
+        auto_create.map(|is_on| format!("auto-create to {is_on}")),
+        default_size.map(|bytes| format!("default-size to {}", ByteSize::new(bytes))),
     ];
     let changes = Vec::from_iter(changes.into_iter().flatten());
     if !changes.is_empty() {
@@ -105,17 +122,20 @@ fn placement(fields: &mut Fields) -> v1::Placement {
     v1::Placement::Unspecified
 }
 
-const fn settings(map: &ClusterMap) -> ClusterSettings {
+fn settings(map: &ClusterMap) -> ClusterSettings {
     let placement = match map.placement {
         nbd_model::Placement::Manual => Placement::Manual,
         nbd_model::Placement::Auto => Placement::Auto,
         nbd_model::Placement::Paused => Placement::Paused,
     };
+    let (auto_create, default_size) = volume_policy(map).unzip();
     ClusterSettings {
         placement,
         replace_after_seconds: map.replace_after.as_secs(),
         keep_deleted_seconds: map.keep_deleted.as_secs(),
-        replicas: map.replicas as u32,
+        replicas: map.replicas.into(),
+        auto_create,
+        default_size,
     }
 }
 

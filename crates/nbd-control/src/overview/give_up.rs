@@ -94,6 +94,8 @@ mod tests {
             replace_after_seconds: 0,
             keep_deleted_seconds: 0,
             replicas: 0,
+            auto_create: None,
+            default_size: None,
         };
         let (actions, obstacles) = (Vec::new(), vec![obstacle]);
         Overview {

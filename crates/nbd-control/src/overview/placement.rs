@@ -89,6 +89,12 @@ pub(super) fn intended_voters(reply: &v1::GetShardReply) -> Vec<String> {
     voters.chain(successors).map(|it| node_of(it).to_owned()).collect()
 }
 
+/// Auto-create and the default size, unless the `cluster.toml` of a node decides them.
+pub(crate) fn volume_policy(map: &ClusterMap) -> Option<(bool, u64)> {
+    let has_no_files = map.nodes.values().all(|node| node.flags.has_joined);
+    has_no_files.then_some((map.policy.auto_create, map.policy.default_size))
+}
+
 pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan, CallError> {
     let plan = cluster.get_plan(MAP_SHARD, time, v1::GetPlanRequest::default()).await?;
     let placement = match plan.placement() {
@@ -102,6 +108,7 @@ pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan
         message,
         needs_operator,
     };
+    let (auto_create, default_size) = cluster.map().as_deref().and_then(volume_policy).unzip();
     Ok(Plan {
         map_version: plan.map_version,
         settings: ClusterSettings {
@@ -109,6 +116,8 @@ pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan
             replace_after_seconds: plan.replace_after_ms / 1000,
             keep_deleted_seconds: plan.keep_deleted_ms / 1000,
             replicas: plan.replicas,
+            auto_create,
+            default_size,
         },
         actions: plan.actions.into_iter().map(action).collect(),
         obstacles: plan.obstacles.into_iter().map(obstacle).collect(),

@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use nbd_front::check_default_size;
 use nbd_map::WAIT_MAX;
 use nbd_model::cluster_map::{KEEP_DELETED_MAX, MAP_BYTES_MAX, MapAccess, REPLICAS_MAX};
 use nbd_model::{
@@ -13,7 +14,7 @@ use nbd_rpc::known_cluster::id_to_wire;
 use nbd_rpc::v1::map_client::MapClient;
 use nbd_rpc::v1::map_server::{Map, MapServer};
 use nbd_rpc::{CallRefusal, Credentials, reason, v1};
-use nbd_service::{ClusterConfig, HumanDuration, NodeAddresses};
+use nbd_service::{ByteSize, ClusterConfig, HumanDuration, NodeAddresses, VolumePolicy};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -213,7 +214,7 @@ impl Map for MapService {
                 }
                 map.set_replicas(replicas);
             }
-            Ok(())
+            set_volume_policy(map, &message)
         });
         changed.await
     }
@@ -294,6 +295,25 @@ impl Map for MapService {
         });
         changed.await
     }
+}
+
+fn set_volume_policy(map: &mut ClusterMap, request: &v1::SetClusterRequest) -> Result<(), Status> {
+    if request.auto_create.is_none() && request.default_size.is_none() {
+        return Ok(());
+    }
+    // Such a node would ignore the change, and undo it at its next start.
+    if let Some((name, _)) = map.nodes.iter().find(|(_, node)| !node.flags.has_joined) {
+        return Err(Status::failed_precondition(format!(
+            "node {name} takes auto-create and default-size from its cluster.toml: change \
+             [volumes] in each file and reload the processes, or start all nodes with --join"
+        )));
+    }
+    let auto_create = request.auto_create.unwrap_or(map.policy.auto_create);
+    let bytes = request.default_size.unwrap_or(map.policy.default_size);
+    check_default_size(VolumePolicy { auto_create, default_size: ByteSize::new(bytes) })
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    (map.policy.auto_create, map.policy.default_size) = (auto_create, bytes);
+    Ok(())
 }
 
 fn parse_zone(text: &str) -> Result<Zone, CallRefusal> {

@@ -153,11 +153,16 @@ impl Fields {
 
     /// Takes the optional volume size.
     pub(crate) fn size(&mut self) -> Option<u64> {
-        let number = match self.left.remove("size")? {
+        self.size_named("size")
+    }
+
+    /// Takes an optional volume size from the field `name`.
+    pub(crate) fn size_named(&mut self, name: &str) -> Option<u64> {
+        let number = match self.left.remove(name)? {
             Value::Null => return None,
             Value::Number(number) => number,
             _ => {
-                self.reject("/size", "must be a number of bytes");
+                self.reject(&pointer(&[name]), "must be a number of bytes");
                 return None;
             }
         };
@@ -169,7 +174,7 @@ impl Fields {
                 None => format!("{number} bytes"),
             };
             let allowed = "a multiple of 512 bytes from 4KiB to 64TiB";
-            self.reject("/size", format!("got {given}: expected {allowed}"));
+            self.reject(&pointer(&[name]), format!("got {given}: expected {allowed}"));
         }
         size
     }
@@ -213,6 +218,15 @@ impl Fields {
             self.reject(&pointer(&[name]), "must be a list of shard numbers");
             Vec::new()
         })
+    }
+
+    /// Takes an optional boolean.
+    pub(crate) fn optional_flag(&mut self, name: &str) -> Option<bool> {
+        let value = self.left.remove(name)?.as_bool();
+        if value.is_none() {
+            self.reject(&pointer(&[name]), "must be true or false");
+        }
+        value
     }
 
     /// Takes a boolean, which defaults to false.

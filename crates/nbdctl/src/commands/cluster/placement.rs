@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use nbd_api::{ClusterSettings, Placement, Plan, PlannedAction, UpdateCluster};
-use nbd_service::HumanDuration;
+use nbd_service::{ByteSize, HumanDuration};
 
 use crate::api::{ApiFlags, requests};
 use crate::commands::shard::optional;
 use crate::failure::Failure;
-use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output};
+use crate::{human, size};
 
 pub(super) const PLAN_HELP: &str = "\
 With manual or paused placement, the actions are held: the plan shows what the planner would do.
@@ -24,7 +24,11 @@ Examples:
   nbdctl cluster set --placement paused
   nbdctl cluster set --replace-after 30m
   nbdctl cluster set --replicas 3
-  nbdctl cluster set --keep-deleted 24h";
+  nbdctl cluster set --keep-deleted 24h
+  nbdctl cluster set --auto-create true --default-size 10GiB
+
+A process with a cluster.toml takes --auto-create and --default-size from that file. Both flags are
+refused while a node has one.";
 
 /// Flags of `nbdctl cluster set`.
 #[derive(Debug, clap::Args)]
@@ -45,6 +49,14 @@ pub(super) struct Settings {
     /// The planner gives each shard at least this many copies. At first 0: each keeps its number.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=6))]
     replicas: Option<u32>,
+
+    /// Whether the first attach of an unknown name creates a volume.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    auto_create: Option<bool>,
+
+    /// The size of a volume that is created without one.
+    #[arg(long, value_name = "SIZE", value_parser = size::parse_and_warn)]
+    default_size: Option<ByteSize>,
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
@@ -72,6 +84,8 @@ pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failu
         replace_after_seconds,
         keep_deleted_seconds,
         replicas: settings.replicas,
+        auto_create: settings.auto_create,
+        default_size: settings.default_size.map(ByteSize::bytes),
     };
     let response = context.client.send(&requests::update_cluster(&update))?;
     context.out.print_response(&response, settings_text)
@@ -89,6 +103,8 @@ fn settings_text(out: &Output, settings: &ClusterSettings) -> String {
             Vec::from_iter(keep.map(|time| HumanDuration::new(time).to_string().into())),
         ),
         ("Replicas", Vec::from_iter(replicas)),
+        ("Auto-create", Vec::from_iter(settings.auto_create.map(|it| it.to_string().into()))),
+        ("Default size", Vec::from_iter(settings.default_size.map(|it| human::size(it).into()))),
     ])
 }
 
