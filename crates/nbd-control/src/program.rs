@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use nbd_map::restart;
 use nbd_rpc::OwnRole;
 use nbd_service::exit::{parse_args, report};
 use nbd_service::shutdown::StopSignals;
@@ -63,6 +64,7 @@ async fn serve(
     let reloader = Reloader::install(config.live.clone(), file)?;
     reloader.spawn();
     let mut signals = StopSignals::install().context("watch for signals")?;
+    let live = config.live.clone();
     let started = tokio::select! {
         started = ControlApi::start(config, metrics) => started,
         // Binding can wait a long time for the address, so a signal must interrupt it.
@@ -73,8 +75,10 @@ async fn serve(
         Err(error @ StartError::Tokens(_)) => return Err(Failure::usage(error)),
         Err(error) => return Err(error.into()),
     };
-    let signal = signals.next().await;
-    tracing::info!(?signal, "stopping");
+    tokio::select! {
+        signal = signals.next() => tracing::info!(?signal, "stopping"),
+        () = restart::accepted(&live, |order| order.control == restart::process_instance()) => {}
+    }
     tokio::select! {
         () = control.stop() => {}
         signal = signals.next() => tracing::warn!(?signal, "second signal: exiting immediately"),

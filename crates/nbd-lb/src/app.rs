@@ -53,6 +53,8 @@ use crate::takeover::{ClusterIdentity, ServingState, TakeoverError, adopt};
 pub struct LoadBalancer {
     nbd: SocketAddr,
     http: SocketAddr,
+    /// Identifies this process in its reports.
+    pub(crate) instance: u64,
     finder: Finder,
     readiness: Readiness,
     connections: ConnectionLimit,
@@ -132,6 +134,7 @@ impl LoadBalancer {
 
         let draining = shutdown.token().child_token();
         let reporter = Reporter::new(&config, nbd.address, &finder, contacts);
+        let instance = reporter.instance();
         shutdown.spawn(reporter.run(draining.clone(), shutdown.token()));
         let service =
             Service { name: "nbd-lb", instance: &config.name, version: env!("CARGO_PKG_VERSION") };
@@ -179,6 +182,7 @@ impl LoadBalancer {
         Ok(Self {
             nbd,
             http,
+            instance,
             finder,
             readiness,
             connections,

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use nbd_map::restart;
 use nbd_rpc::OwnRole;
 use nbd_service::exit::{parse_args, report};
 use nbd_service::shutdown::StopSignals;
@@ -53,8 +54,8 @@ fn check(config: &Config) -> Result<(), Failure> {
     Ok(write!(io::stdout(), "{config}").context("print the configuration")?)
 }
 
-/// Runs until a signal arrives or a successor has taken over. The first signal starts a drain. A
-/// second signal exits immediately.
+/// Runs until a signal arrives, a successor has taken over, or the machine restarts. The first
+/// signal starts a drain. A second signal exits immediately.
 async fn serve(
     config: Config,
     file: Option<PathBuf>,
@@ -63,6 +64,7 @@ async fn serve(
     let reloader = Reloader::install(config.live.clone(), file)?;
     reloader.spawn();
     let mut signals = StopSignals::install().context("watch for signals")?;
+    let live = config.live.clone();
     let balancer = tokio::select! {
         started = LoadBalancer::start(config, metrics) => started?,
         _ = signals.next() => return Ok(()),
@@ -74,6 +76,8 @@ async fn serve(
             tracing::info!(?signal, "stopping");
         }
         () = balancer.replaced() => {}
+        // Clients do not leave by themselves, so a drain would only keep the port closed.
+        () = restart::accepted(&live, |order| order.balancer == balancer.instance) => {}
     }
     let drains = signalled;
     let end = async {

@@ -51,6 +51,10 @@ impl Reporter {
         }
     }
 
+    pub(crate) const fn instance(&self) -> u64 {
+        self.report.instance
+    }
+
     /// Reports until `stop`. A drain already announces the stop, because a supervisor may kill the
     /// process before the drain ends.
     pub(crate) async fn run(self, draining: CancellationToken, stop: CancellationToken) {

@@ -3,9 +3,11 @@
 //! - [`JoinFlags`] and [`Join`]: the first map of a process that has no `cluster.toml`.
 //! - [`MapFollower`]: all later maps.
 //! - [`SavedMap`]: the last map, for the next start.
+//! - [`restart`]: the order in the map that makes a process end.
 
 mod follower;
 mod join;
+pub mod restart;
 #[cfg(test)]
 mod sample;
 mod saved;

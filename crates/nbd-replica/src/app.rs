@@ -247,6 +247,11 @@ impl Replica {
         }
     }
 
+    /// Waits until the node has accepted an order to restart. The caller must then stop it.
+    pub(crate) async fn accepted_restart(&self) {
+        crate::map::restart::accepted(&self.services.map()).await;
+    }
+
     /// Finishes in-flight requests within the shutdown deadline, then takes a final checkpoint.
     /// Requests that miss the deadline are abandoned. No acknowledged write is lost.
     ///

@@ -73,6 +73,8 @@ pub(crate) struct ControlParts {
     pub(crate) started_ms: u64,
     /// Identifies this run of the process.
     pub(crate) incarnation: u64,
+    /// 0 unless the node obeys orders to restart.
+    pub(crate) restart_instance: u64,
 }
 
 /// Serves [`Control`].
@@ -591,6 +593,7 @@ impl Control for ControlService {
             facts: Some(parts.diagnostics.facts()),
             disk_bytes,
             disk_id: if parts.meter.capacity.is_some() { 0 } else { parts.disk_id },
+            restart_instance: parts.restart_instance,
             machine_id: *crate::diagnostics::MACHINE_ID,
             disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize).min(free_max),
             writable_bytes: parts.meter.space.available_bytes().min(free_max),

@@ -6,6 +6,7 @@
 //! - [`census`]: asks all shards for their members.
 //! - [`service`]: the gRPC service `Map`. [`admission`] decides which nodes may register.
 //! - [`registration`]: keeps this node's own entry current.
+//! - [`restart`]: restarts one machine at a time.
 //! - [`upkeep`]: follows and stores the map.
 
 mod admission;
@@ -16,6 +17,7 @@ mod leader_link;
 pub(crate) mod machine;
 mod recoveries;
 pub(crate) mod registration;
+pub(crate) mod restart;
 pub(crate) mod service;
 pub(crate) mod start;
 pub(crate) mod upkeep;

@@ -81,7 +81,7 @@ fn failure(error: StartError) -> Failure {
     }
 }
 
-/// Runs the node until a signal arrives, or the node fails or is isolated.
+/// Runs the node until a signal arrives, or the node fails, is isolated, or accepts a restart.
 async fn serve(
     config: Config,
     file: Option<PathBuf>,
@@ -105,6 +105,10 @@ async fn serve(
         signal = signal => {
             let signal = signal.context("watch for signals")?;
             tracing::info!(?signal, "stopping");
+            replica.stop().await.map_err(|reason| anyhow::anyhow!(reason).into())
+        }
+        () = replica.accepted_restart() => {
+            tracing::info!("stopping for a restart");
             replica.stop().await.map_err(|reason| anyhow::anyhow!(reason).into())
         }
         reason = replica.isolated() => {

@@ -470,6 +470,7 @@ impl Services {
         let balancers = BalancerReports::new(self.identity.cluster.clone());
         let control = control_service::service(ControlParts {
             balancers: balancers.clone(),
+            restart_instance: map::restart::instance(&self.map()).unwrap_or(0),
             disk_id: config.disk_id.unwrap_or_else(|| disk_id(&config.data_dir)),
             diagnostics: parts.diagnostics,
             identity: Arc::clone(&self.identity),

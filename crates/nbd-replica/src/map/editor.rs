@@ -34,7 +34,7 @@ pub(crate) struct MapEditor {
     pub(crate) follower: MapFollower,
     /// Tells this process from another one with the same name.
     pub(super) instance: u64,
-    replicas: Replicas,
+    pub(super) replicas: Replicas,
     link: LeaderLink,
     /// The last term in which this leader has asked all nodes for their maps. Held during a change.
     asked_in: Arc<Mutex<Option<Term>>>,

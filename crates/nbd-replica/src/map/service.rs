@@ -23,6 +23,7 @@ use tracing::info;
 use super::admission::{Refusal, entry_for};
 use super::census::Census;
 use super::editor::not_leader;
+use super::restart::orders;
 use super::{MapEditor, no_map};
 use crate::members::formation::registration_from_wire;
 
@@ -273,6 +274,31 @@ impl Map for MapService {
         });
         let version = updated.await?;
         Ok(Response::new(v1::SetAccessReply { version, is_accepted }))
+    }
+
+    async fn order_restart(
+        &self,
+        request: Request<v1::OrderRestartRequest>,
+    ) -> Result<Response<v1::MapChanged>, Status> {
+        let message = request.into_inner();
+        if !self.editor.is_local(message.to.as_ref())? {
+            let forward = |channel, to| {
+                let request = v1::OrderRestartRequest { to: Some(to), ..message.clone() };
+                async move { MapClient::new(channel).order_restart(request).await }
+            };
+            return self.editor.call_leader(forward).await;
+        }
+        Ok(Response::new(v1::MapChanged { version: orders::place(&self.editor, message).await? }))
+    }
+
+    async fn answer_restart(
+        &self,
+        request: Request<v1::AnswerRestartRequest>,
+    ) -> Result<Response<v1::MapChanged>, Status> {
+        Credentials::of(&request).check_node(&request.get_ref().machine)?;
+        let answer = request.into_inner();
+        self.editor.is_local(answer.to.as_ref())?;
+        self.change(false, |map| orders::record_answer(map, answer)).await
     }
 
     async fn set_node(
