@@ -32,6 +32,7 @@ mod operations;
 mod placement;
 mod problem;
 mod reference;
+mod restart;
 mod revocation;
 mod scope;
 mod sessions;
@@ -70,6 +71,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(placement::plan))
         .routes(routes!(summary::cluster_health))
         .routes(routes!(nodes::check_stop))
+        .routes(routes!(restart::status, restart::order))
         .routes(routes!(upgrade::get, upgrade::raise))
         .routes(routes!(tls::get))
         .routes(routes!(events::list))

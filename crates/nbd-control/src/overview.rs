@@ -7,6 +7,7 @@ mod give_up;
 mod health;
 mod majority;
 pub(crate) mod placement;
+mod restart;
 mod splits;
 mod survival;
 mod upgrade;

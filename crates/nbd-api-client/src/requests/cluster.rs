@@ -1,5 +1,6 @@
 //! The cluster as a whole, its events and its long-running operations.
 
+use nbd_api::restart::{RestartMachine, RestartOrdered, RestartStatus};
 use nbd_api::{
     Activity, Balancer, Capacity, Cluster, ClusterActivity, ClusterAddresses, ClusterHealth,
     ClusterSettings, Events, Operation, Plan, Timestamp, TlsStatus, UpdateCluster, Upgrade,
@@ -51,6 +52,14 @@ pub fn format_levels() -> Request<Upgrade> {
 
 pub fn raise_format_level() -> Request<Upgrade> {
     Request::post_empty(Url::new("/cluster/upgrade"))
+}
+
+pub fn restart_status() -> Request<RestartStatus> {
+    Request::get(Url::new("/cluster/restart"))
+}
+
+pub fn restart_machine(body: &RestartMachine) -> Request<RestartOrdered> {
+    Request::post(Url::new("/cluster/restart"), body)
 }
 
 pub fn cluster_activity() -> Request<ClusterActivity> {

@@ -165,6 +165,7 @@ calls! { Admin, admin, to, address, identity:
 }
 
 calls! { Map, map, to, address, require_upgrade:
+    Idempotent order_restart(OrderRestartRequest) -> v1::MapChanged;
     Idempotent set_cluster(SetClusterRequest) -> v1::MapChanged;
     Idempotent set_access(SetAccessRequest) -> v1::SetAccessReply;
     Idempotent set_node(SetNodeRequest) -> v1::MapChanged;

@@ -4,6 +4,9 @@
 mod access;
 
 use nbd_api::operation::ProgressUnit;
+use nbd_api::restart::{
+    MachineProcesses, RestartMachine, RestartOrdered, RestartStatus, RunningProcess,
+};
 use nbd_api::*;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -375,6 +378,25 @@ fn placement_examples() -> [Example; 4] {
     ]
 }
 
+fn restart_examples() -> [Example; 2] {
+    let [machine, instance] = ["a", "8146019273"].map(str::to_owned);
+    let [node, balancer, control] = [instance.as_str(), "5520871946", "3097466128"].map(|it| {
+        Some(RunningProcess { instance: it.to_owned(), version: "0.2.0+a80df317".to_owned() })
+    });
+    let request = RestartMachine { machine: machine.clone(), instance, force: true };
+    let status = RestartStatus {
+        map_version: 7,
+        machines: vec![MachineProcesses { machine, node, balancer, control, refusal: None }],
+        skipped: Vec::new(),
+        blockers: Vec::new(),
+        small_shards: vec![0],
+    };
+    [
+        example("getRestart").gets(&status),
+        example("restartMachine").sends(&request).gets(&RestartOrdered { map_version: 8 }),
+    ]
+}
+
 fn naming_examples() -> [Example; 4] {
     let (id, time) = (volume().id, timestamp().unwrap_or_default());
     let (kept_until, allocated) =
@@ -643,6 +665,7 @@ pub(super) fn examples() -> Vec<Example> {
     examples.extend(access::examples());
     examples.extend(snapshot_examples());
     examples.extend(placement_examples());
+    examples.extend(restart_examples());
     examples.extend(naming_examples());
     examples.extend(history_examples());
     examples

@@ -28,6 +28,12 @@ impl Overview {
         map.is_some_and(|map| name.parse::<NodeName>().is_ok_and(|node| map.is_removed(&node)))
     }
 
+    /// The processes that accept clients.
+    pub(super) fn running_balancers(&self) -> Vec<KnownBalancer> {
+        let reported = self.reports().flat_map(|(_, reply)| reply.known_balancers.clone());
+        merge(reported.collect()).into_iter().filter(is_up).collect()
+    }
+
     pub(super) fn balancers_with_stale_contacts(&self) -> BTreeSet<&str> {
         let known = self.reports().flat_map(|(_, reply)| &reply.known_balancers);
         known.filter(|it| it.has_stale_contacts && is_up(it)).map(|it| it.name.as_str()).collect()

@@ -28,6 +28,8 @@ const OPERATIONS: &[&str] = &[
     "GET /api/v1/cluster/ok-to-stop",
     "GET /api/v1/cluster/plan",
     "GET /api/v1/cluster/process",
+    "GET /api/v1/cluster/restart",
+    "POST /api/v1/cluster/restart",
     "GET /api/v1/cluster/support-bundle",
     "GET /api/v1/cluster/tls",
     "GET /api/v1/cluster/upgrade",

@@ -130,6 +130,7 @@ fn option(field: &str) -> String {
         ("bandwidth_limit", _) => "--bandwidth".to_owned(),
         ("keep_deleted_seconds", _) => "--keep-deleted, in seconds".to_owned(),
         ("replace_after_seconds", _) => "--replace-after, in seconds".to_owned(),
+        ("default_size", _) => "--default-size".to_owned(),
         (IDEMPOTENCY_KEY, _) => "--key".to_owned(),
         (
             "size" | "description" | "force" | "requests" | "grpc" | "prefix" | "sort" | "limit"

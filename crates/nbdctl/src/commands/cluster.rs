@@ -1,8 +1,9 @@
 //! `nbdctl cluster`: shows and raises the format level. [`id`] has the commands for the cluster ID,
-//! and [`placement`] those for the planner.
+//! and [`placement`] those for the planner. [`restart`] restarts the machines.
 
 mod id;
 mod placement;
+mod restart;
 
 use std::path::PathBuf;
 
@@ -27,9 +28,12 @@ enum Command {
     /// Show the next actions of the planner, and what blocks them.
     #[command(after_help = placement::PLAN_HELP)]
     Plan,
-    /// Turn on or pause automatic placement, or set when a silent node is replaced.
+    /// Change the settings of placement, and those for new and deleted volumes.
     #[command(after_help = placement::SET_HELP)]
     Set(placement::Settings),
+    /// Restart one machine after the other, so that all run the installed program.
+    #[command(after_help = restart::HELP)]
+    Restart(restart::Flags),
     /// Raise the format level after all processes run the new release, or show which ones are not
     /// ready. After the raise, no node can return to the earlier release.
     #[command(after_help = UPGRADE_HELP)]
@@ -61,6 +65,7 @@ pub(crate) const HELP: &str = "\
 Examples:
   nbdctl cluster plan
   nbdctl cluster set --placement auto
+  nbdctl cluster restart
   nbdctl cluster upgrade";
 
 const UPGRADE_HELP: &str = "\
@@ -72,6 +77,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     match args.command {
         Command::Plan => placement::plan(api_flags),
         Command::Set(settings) => placement::set(&settings, api_flags),
+        Command::Restart(flags) => restart::run(&flags, api_flags),
         Command::Upgrade { check } => upgrade(check, api_flags),
         Command::Id => id::show(api_flags),
         Command::NewId => id::make(api_flags),

@@ -1,0 +1,103 @@
+//! Derives which machines can restart, and what prevents a restart now.
+
+use std::collections::BTreeMap;
+
+use nbd_api::HealthStatus;
+use nbd_api::restart::{MachineProcesses, RestartStatus, RunningProcess};
+use nbd_map::restart::has_expired;
+use nbd_model::cluster_map::{RestartOrder, RestartStage};
+
+use super::Overview;
+use super::majority::{unreliability, voters};
+
+/// The smallest shard that keeps its majority without one voter.
+const VOTERS_MIN: usize = 3;
+
+impl Overview {
+    /// `controls` has each enrolled machine, with its control API if that answers.
+    pub(crate) fn restart_status(
+        &self,
+        controls: &BTreeMap<String, Option<RunningProcess>>,
+    ) -> RestartStatus {
+        let (machines, skipped) = self.machine_processes(controls);
+        let mut blockers = Vec::new();
+        for machine in &machines {
+            let name = &machine.machine;
+            if self.restart_order(name).is_some_and(|order| is_restarting(machine, order)) {
+                blockers.push(format!("machine {name} is restarting"));
+            } else if machine.node.is_none() {
+                blockers.push(format!("node {name} is down"));
+            }
+        }
+        blockers.extend(self.missing().iter().map(|shard| format!("shard {shard} has no leader")));
+        let mut small_shards = Vec::new();
+        for (shard, reply) in self.answering() {
+            let view = self.view(shard, reply);
+            let is_small = voters(&view.members).count() < VOTERS_MIN;
+            small_shards.extend(is_small.then_some(shard.0));
+            // A small shard also counts as degraded for its size, which `force` accepts.
+            let reason = view.reason.filter(|_| !is_small || view.health == HealthStatus::Down);
+            let reason = voters(&view.members).find_map(unreliability).or(reason);
+            blockers.extend(reason.map(|reason| format!("shard {shard} is degraded: {reason}")));
+        }
+        let map_version = self.map.as_ref().map_or(0, |map| map.version);
+        RestartStatus { map_version, machines, skipped, blockers, small_shards }
+    }
+
+    /// The machines that obey orders, and the names of the other processes.
+    fn machine_processes(
+        &self,
+        controls: &BTreeMap<String, Option<RunningProcess>>,
+    ) -> (Vec<MachineProcesses>, Vec<String>) {
+        let (mut machines, mut skipped) = (Vec::new(), Vec::new());
+        let mut balancers = self.running_balancers();
+        for (name, view) in &self.nodes {
+            let node = view.answer.as_ref().ok();
+            if !node.map_or_else(|| controls.contains_key(name), |it| it.restart_instance != 0) {
+                skipped.push(format!("node {name}"));
+                continue;
+            }
+            let own = balancers.iter().position(|it| it.name == *name);
+            let balancer = own.map(|index| balancers.remove(index));
+            let refusal = match self.restart_order(name).map(|order| &order.stage) {
+                Some(RestartStage::Refused(why)) => Some(why.clone()),
+                _ => None,
+            };
+            machines.push(MachineProcesses {
+                machine: name.clone(),
+                node: node.map(|it| process(it.restart_instance, &it.version)),
+                balancer: balancer.map(|it| process(it.instance, &it.version)),
+                control: controls.get(name).cloned().flatten(),
+                refusal,
+            });
+        }
+        skipped.extend(balancers.iter().map(|it| format!("load balancer {}", it.name)));
+        (machines, skipped)
+    }
+
+    fn restart_order(&self, machine: &str) -> Option<&RestartOrder> {
+        self.map.as_ref()?.restart.as_deref().filter(|order| order.machine.as_str() == machine)
+    }
+}
+
+fn process(instance: u64, version: &str) -> RunningProcess {
+    RunningProcess { instance: instance.to_string(), version: version.to_owned() }
+}
+
+/// Whether a process that should obey `order` has no successor yet.
+fn is_restarting(machine: &MachineProcesses, order: &RestartOrder) -> bool {
+    let [node, balancer, control] = [
+        (order.node, &machine.node),
+        (order.balancer, &machine.balancer),
+        (order.control, &machine.control),
+    ]
+    .map(|(old, now)| {
+        old != 0 && now.as_ref().is_none_or(|it| it.instance.parse::<u64>() == Ok(old))
+    });
+    match order.stage {
+        _ if has_expired(order) => false,
+        RestartStage::Ordered => node,
+        RestartStage::Accepted => node || balancer || control,
+        RestartStage::Refused(_) => false,
+    }
+}
