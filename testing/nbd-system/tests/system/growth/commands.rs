@@ -40,6 +40,8 @@ fn settings_show_at_once_and_health_warns_only_after_manual_placement() {
     operator.run("node set nobody --zone rack-a", 2);
     assert_shows(&operator.run("node set nbd-1-1 --zone a/b", 64), &["--zone: "]);
     assert_shows(&operator.run("cluster set --replace-after 0s", 64), &["--replace-after"]);
+    assert_shows(&operator.run("cluster set --auto-create false", 3), &["cluster.toml"]);
+    assert_shows(&operator.run("cluster restart", 3), &["skipping node nbd-1-1"]);
     assert_shows(&operator.run("node remove nbd-1-1", 3), &["--placement auto"]);
     assert_shows(&operator.run("cluster plan", 0), &["Placement: manual Replace after: 10m"]);
     let health = operator.run("health", 0);
