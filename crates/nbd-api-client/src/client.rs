@@ -104,7 +104,8 @@ impl Client {
         }
     }
 
-    pub(crate) fn following_tls(self) -> Self {
+    /// Reads the TLS directory again for each request.
+    pub fn following_tls(self) -> Self {
         Self { follows_tls: true, ..self }
     }
 
@@ -235,6 +236,11 @@ impl Client {
     fn secure_after(&self, error: Error) -> Result<&Self, Error> {
         let needs_tls = error.problem_type() == Some(ProblemType::TlsRequired);
         self.secure.as_deref().filter(|_| needs_tls).ok_or(error)
+    }
+
+    /// The control API that would get the next request.
+    pub(crate) fn responsive_server(&self) -> Result<&Server, Error> {
+        self.pick(&self.agent())
     }
 
     fn pick(&self, agent: &Agent) -> Result<&Server, Error> {

@@ -3,6 +3,8 @@
 use std::env;
 use std::path::PathBuf;
 
+use nbd_ca::Addresses;
+
 use crate::token::TokenSource;
 use crate::{Client, Error, Server, Token};
 
@@ -17,9 +19,10 @@ pub const TLS_ENV: &str = "NBDCTL_TLS";
 #[group(skip)] // The group would have the name of the type, as do those of other crates.
 pub struct Flags {
     /// The address of the control API, as `http://HOST:PORT` or `https://HOST:PORT`. Separate
-    /// several with commas.
-    #[arg(long, env = SERVER_ENV, default_value_t = Server::default_address(), value_name = "URL")]
-    server: Server,
+    /// several with commas. Default: those that a TLS directory from `nbdctl join` knows, else
+    /// `http://127.0.0.1:8090`.
+    #[arg(long, env = SERVER_ENV, value_name = "URL")]
+    server: Option<Server>,
 
     /// A file whose first line is the token. Changes need no restart. Default: the token in
     /// NBDCTL_TOKEN.
@@ -49,7 +52,9 @@ impl Flags {
             }
             (None, _) => None,
         };
-        let server = self.server.clone().with_default_scheme(self.tls.is_some());
+        let learnt = || Server::with_tls_at(&Addresses::load(self.tls.as_deref()?)?.api);
+        let server = self.server.clone().or_else(learnt).unwrap_or_else(Server::default_address);
+        let server = server.with_default_scheme(self.tls.is_some());
         Ok(Client::open(server, token, self.tls.as_deref())?.following_tls())
     }
 }
@@ -67,7 +72,7 @@ mod tests {
         let server = ScriptedServer::start(vec![ScriptedReply::new(200, ""); 2]);
         let file = tempfile::NamedTempFile::new().unwrap();
         let token_file = Some(file.path().to_owned());
-        let flags = Flags { server: server.url.parse().unwrap(), token_file, tls: None };
+        let flags = Flags { server: Some(server.url.parse().unwrap()), token_file, tls: None };
         assert!(matches!(flags.client(), Err(Error::Token(_))), "the file is empty");
 
         fs::write(&file, "first").unwrap();

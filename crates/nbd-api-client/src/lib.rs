@@ -8,6 +8,7 @@
 //! - `error`: why a request failed.
 //! - `server`, `url`: the validated address of the server; paths and query parameters.
 //! - `token`: bearer tokens and their files.
+//! - `refresh`: keeps the TLS directory of an enrolled client current.
 //! - `flags`: the flags that the drivers share with `nbdctl`.
 //! - `options`: the settings of a volume as text.
 
@@ -19,6 +20,7 @@ mod flags;
 mod list;
 mod options;
 mod outage;
+mod refresh;
 mod request;
 pub mod requests;
 mod server;
@@ -34,6 +36,7 @@ pub use flags::{Flags, SERVER_ENV, TLS_ENV, TOKEN_ENV};
 pub use list::ListScope;
 pub use options::{SETTING_OPTIONS, parse_bandwidth, set_option};
 pub use outage::{RETRY_DELAY, wait_out};
+pub use refresh::{RefreshError, RefreshPace, refresh};
 pub use request::{Reply, Request};
 pub use server::{AddressList, Server};
 pub use token::{Token, TokenError, read_small_file};

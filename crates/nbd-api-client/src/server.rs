@@ -24,6 +24,19 @@ impl Server {
         Self { is_https: Some(false), addresses: vec!["127.0.0.1:8090".to_owned()] }
     }
 
+    /// The control APIs at these hosts and ports. `None` if the list is empty or invalid.
+    pub fn with_tls_at(addresses: &[String]) -> Option<Self> {
+        let list = addresses[..addresses.len().min(ADDRESSES_MAX)].join(",");
+        list.parse().ok().map(Self::with_https)
+    }
+
+    /// Moves the addresses that `preferred` also has to the front, in its order.
+    pub fn ordered_like(mut self, preferred: &Self) -> Self {
+        let position = |address: &String| preferred.addresses.iter().position(|it| it == address);
+        self.addresses.sort_by_key(|address| position(address).unwrap_or(usize::MAX));
+        self
+    }
+
     /// Supplies an omitted scheme. With a TLS directory, only an explicit `http://` is plain.
     pub fn with_default_scheme(self, has_tls: bool) -> Self {
         Self { is_https: self.is_https.or(Some(has_tls)), ..self }

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_ca::Addresses;
 use nbd_client::{ConnectError, Negotiation};
 use nbd_net::Connector;
 use nbd_net::connect::ATTEMPT_DELAY;
@@ -40,6 +41,9 @@ pub struct Target {
     pub snapshot: Option<String>,
     /// Each server as `host:port`. Names are resolved for every connection.
     pub servers: Vec<String>,
+    /// The addresses that the TLS directory has learnt from the cluster replace `servers`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_cluster: bool,
     /// The TLS directory, as an absolute path. It is read for every connection.
     pub tls: Option<PathBuf>,
 }
@@ -103,6 +107,25 @@ struct Race {
 }
 
 impl Target {
+    /// The servers for the next connection. Those of `servers` keep their order, and come first.
+    pub fn current_servers(&self) -> Vec<String> {
+        let learnt = self.tls.as_deref().filter(|_| self.follows_cluster).and_then(Addresses::load);
+        let Some(mut servers) = learnt.map(|it| it.nbd).filter(|it| !it.is_empty()) else {
+            return self.servers.clone();
+        };
+        let position = |server: &String| self.servers.iter().position(|it| it == server);
+        servers.sort_by_key(|server| position(server).unwrap_or(usize::MAX));
+        servers
+    }
+
+    /// Whether both describe the same device. The cluster's addresses may have changed in between.
+    pub(crate) fn is_same(&self, mut other: Self) -> bool {
+        if self.follows_cluster {
+            other.servers.clone_from(&self.servers);
+        }
+        *self == other
+    }
+
     /// Opens a session. The server `avoid` is the last to be tried.
     pub(crate) async fn dial(
         &self,
@@ -145,7 +168,7 @@ impl Target {
         let tls = self.tls.as_deref().map(Tls::open_client).transpose();
         let tls = tls.map_err(|error| DialError::Invalid(error.to_string()))?;
         let race = Arc::new(Race { target: self.clone(), claim, tls, socket_timeout });
-        let mut servers = self.servers.clone();
+        let mut servers = self.current_servers();
         servers.sort_by_key(|server| Some(server.as_str()) == avoid);
         let mut servers = servers.into_iter();
         let mut attempts = JoinSet::new();

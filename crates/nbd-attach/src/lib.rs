@@ -22,6 +22,7 @@
 //! - [`direct_read`]: the child process that reads from an idle device.
 //! - `first_session`, `writer_file`: how a new device replaces the machine's earlier one.
 //! - `record`, `writer_id`: the state directory; the ID.
+//! - `refresher`: keeps the addresses and certificates of enrolled clients current.
 //! - [`risks`]: setups that can hang the machine.
 
 mod device;
@@ -35,6 +36,7 @@ mod machine;
 mod manager;
 pub mod program;
 mod record;
+mod refresher;
 pub mod risks;
 mod tcp;
 #[cfg(test)]

@@ -44,6 +44,9 @@ pub(crate) const TICK: Duration = Duration::from_millis(500);
 /// How often the device manager looks for changes of which nobody notified it.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How often the device manager checks whether a TLS directory needs a refresh. The check is local.
+pub(crate) const REFRESH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How long each tick checks the connection after an event. The kernel reports a dead connection
 /// before it closes the socket.
 pub(crate) const SUSPICION: Duration = Duration::from_secs(2);

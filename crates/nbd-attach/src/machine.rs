@@ -104,7 +104,7 @@ impl Machine {
         if let Some((device, record)) = self.attachment_of(writer_id).await? {
             let record = record.filter(|record| record.failure.is_none());
             let is_same = record
-                .is_some_and(|record| record.target == Target { writer_id, ..target })
+                .is_some_and(|record| record.target.is_same(Target { writer_id, ..target }))
                 && options.device.is_none_or(|wanted| wanted == device);
             return if is_same { Ok(device) } else { Err(Error::WriterInUse(device)) };
         }

@@ -14,7 +14,7 @@ use crate::limits::STALL_TIMEOUT;
 use crate::machine::Machine;
 use crate::manager::{self, Settings};
 use crate::record::STATE_DIRECTORY;
-use crate::{direct_read, risks};
+use crate::{direct_read, refresher, risks};
 
 /// Threads that encrypt. Every stack is locked in memory, so large machines get no more.
 const WORKER_THREADS_MAX: usize = 4;
@@ -87,6 +87,8 @@ async fn serve(args: Args) -> Result<(), Failure> {
         probe_interval: crate::limits::PROBE_INTERVAL,
         grow_interval: Some(args.grow_interval.get()).filter(|interval| !interval.is_zero()),
     };
+    let machine = Machine::new(args.state_dir);
+    refresher::start(machine.directory.clone()).context("start a thread")?;
     let stop = async {
         let signal = signals.next().await;
         info!(?signal, "stopping");
@@ -97,7 +99,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
         }
     };
     tokio::select! {
-        Err(error) = manager::run(Machine::new(args.state_dir), settings) => {
+        Err(error) = manager::run(machine, settings) => {
             Err(anyhow::Error::from(error).into())
         }
         () = stop => Ok(()),

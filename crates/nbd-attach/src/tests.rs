@@ -52,6 +52,7 @@ impl Fixture {
             read_only: false,
             snapshot: None,
             servers: servers.iter().map(|server| server.address.clone()).collect(),
+            follows_cluster: false,
             tls: None,
         };
         Self { machine, driver, servers, target, directory }
@@ -453,4 +454,20 @@ async fn a_device_grows_only_while_connected_and_never_shrinks() {
     fixture.cut();
     wait_until("the loss", || matches!(fixture.state(), Some(State::Reconnecting { .. }))).await;
     assert!(matches!(fixture.machine.grow(DEVICE).await, Err(Error::Disconnected(_))));
+}
+
+#[tokio::test]
+async fn only_a_device_without_chosen_servers_follows_the_learnt_addresses() {
+    let fixture = Fixture::attached().await;
+    let dir = fixture.directory.path();
+    let chosen = Target { tls: Some(dir.to_owned()), ..fixture.target.clone() };
+    let following = Target { follows_cluster: true, ..chosen.clone() };
+    assert_eq!(following.current_servers(), chosen.servers);
+
+    let (new, kept) = ("new.invalid:1".to_owned(), chosen.servers[1].clone());
+    nbd_ca::Addresses { api: Vec::new(), nbd: vec![new.clone(), kept.clone()] }.save(dir).unwrap();
+    assert_eq!(chosen.current_servers(), chosen.servers);
+    let servers = following.current_servers();
+    assert_eq!(servers, [kept, new]);
+    assert!(following.is_same(Target { servers, ..following.clone() }));
 }

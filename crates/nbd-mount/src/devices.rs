@@ -20,9 +20,9 @@ use crate::{Busy, Error, Guard, blank};
 #[derive(Debug, Clone, clap::Args)]
 #[group(id = "devices")]
 pub struct Flags {
-    /// The NBD addresses of the load balancers, separated by commas.
+    /// The NBD addresses of the load balancers, separated by commas. Default: those that a TLS
+    /// directory from `nbdctl join` knows, else 127.0.0.1:10809.
     #[arg(long, env = "NBD_SERVERS", value_name = "HOST:PORT", value_delimiter = ',')]
-    #[arg(default_value = "127.0.0.1:10809")]
     nbd: Vec<HostPort>,
 
     /// The state directory of the device manager.
@@ -30,10 +30,13 @@ pub struct Flags {
     state_dir: PathBuf,
 }
 
+const DEFAULT_SERVER: &str = "127.0.0.1:10809";
+
 /// The volumes of one cluster on this machine.
 #[derive(Debug)]
 pub struct Mounter {
     machine: Machine,
+    /// Empty if the operator has chosen none.
     servers: Vec<String>,
     tls: Option<PathBuf>,
     /// The devices that running calls are about to attach.
@@ -123,12 +126,18 @@ impl Mounter {
         if volume.contains('@') {
             return Err(DialError::Invalid("a volume's name must not contain @".to_owned()).into());
         }
+        let follows_cluster = self.servers.is_empty();
         let target = Target {
             volume: volume.to_owned(),
             writer_id: WriterId::random(),
             read_only,
             snapshot: None,
-            servers: self.servers.clone(),
+            servers: if follows_cluster {
+                vec![DEFAULT_SERVER.to_owned()]
+            } else {
+                self.servers.clone()
+            },
+            follows_cluster,
             tls: self.tls.clone(),
         };
         let find = || {

@@ -4,11 +4,13 @@
 //! - `client`: sends requests with `nbd-api-client`.
 //! - `explain`: turns errors into messages, hints and exit codes.
 //! - `copy`: gives the client to a copy.
+//! - `enrolled`: keeps a TLS directory from `nbdctl join` current.
 //! - `events`: watches an operation.
 //! - `wait`: repeats a check.
 
 mod client;
 mod copy;
+mod enrolled;
 mod events;
 mod explain;
 mod settings;
@@ -18,6 +20,7 @@ pub(crate) use nbd_api_client::requests::{self, List};
 pub(crate) use nbd_api_client::{ApiResponse, ListScope, Reply, Request, Url};
 
 pub(crate) use self::client::Client;
+pub(crate) use self::enrolled::{is_enrolled, open_tls};
 pub(crate) use self::events::WatchEvent;
 pub(crate) use self::settings::{ApiFlags, Format, Settings};
 pub(crate) use self::wait::WaitFlags;

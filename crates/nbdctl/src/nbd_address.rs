@@ -12,7 +12,7 @@ use nbd_copy::volume_ref::TLS_HINT;
 use nbd_service::HostPort;
 use nbd_tls::Tls;
 
-use crate::api::{ApiFlags, Client, Settings, requests};
+use crate::api::{ApiFlags, Client, Settings, open_tls, requests};
 use crate::failure::Failure;
 use crate::user_dirs::libnbd_directory;
 
@@ -84,7 +84,7 @@ impl NbdServer {
     /// The servers of a list from `--nbd` or [`Self::configured`].
     pub(crate) fn all(list: &[Self], tls: Option<&Path>) -> NbdServers {
         // The command reports an unusable directory when it needs it.
-        let tls = tls.and_then(|dir| Tls::open_client(dir).ok());
+        let tls = tls.and_then(|dir| open_tls(dir).ok());
         let servers = NbdServers::new(list.iter().map(|it| it.address.clone()));
         servers.expect("the list is never empty").verified_by(tls)
     }
@@ -147,7 +147,7 @@ pub(crate) fn block_on<T>(exchange: impl Future<Output = T>) -> Result<T, Failur
 /// # Errors
 /// A file of the directory is missing or unusable.
 pub(crate) fn certificates(settings: &Settings) -> Result<Option<Tls>, Failure> {
-    let tls = settings.tls.as_deref().map(Tls::open_client).transpose();
+    let tls = settings.tls.as_deref().map(open_tls).transpose();
     tls.map_err(|error| Failure::usage(error.to_string()))
 }
 

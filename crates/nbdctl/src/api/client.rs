@@ -9,8 +9,8 @@ use nbd_api_client::{ApiResponse, Error, ListScope, RESPONSE_TIMEOUT, Reply, Req
 use nbd_service::tls::LoadError;
 use serde::de::DeserializeOwned;
 
-use super::explain;
 use super::settings::Settings;
+use super::{explain, is_enrolled, open_tls};
 use crate::failure::Failure;
 
 /// A blocking client of the control API. [`nbd_api_client::Client`] describes the requests.
@@ -19,14 +19,20 @@ pub(crate) struct Client {
     /// An unusable TLS directory fails only the commands that send a request.
     api: Result<nbd_api_client::Client, LoadError>,
     settings: Settings,
+    /// Whether requests keep the TLS directory current.
+    refreshes: bool,
 }
 
 impl Client {
     pub(crate) fn new(settings: Settings) -> Self {
-        Self::with_timeout(RESPONSE_TIMEOUT, settings)
+        let refreshes = settings.tls.as_deref().is_some_and(is_enrolled);
+        let Self { api, settings, .. } = Self::with_timeout(RESPONSE_TIMEOUT, settings);
+        let api = api.map(|api| if refreshes { api.following_tls() } else { api });
+        Self { api, settings, refreshes }
     }
 
-    /// Like [`new`](Self::new), with a custom timeout for responses.
+    /// Like [`new`](Self::new), with a custom timeout for responses. It spends no time on a
+    /// refresh of the TLS directory.
     pub(crate) fn with_timeout(response_timeout: Duration, settings: Settings) -> Self {
         let Settings { server, token, tls, .. } = &settings;
         let api = nbd_api_client::Client::new(server.clone(), token.clone(), tls.as_deref());
@@ -35,7 +41,7 @@ impl Client {
             Some(tls) if !settings.is_explicit => api.or_https(tls).unwrap_or(api),
             _ => api,
         });
-        Self { api, settings }
+        Self { api, settings, refreshes: false }
     }
 
     pub(crate) const fn settings(&self) -> &Settings {
@@ -94,6 +100,9 @@ impl Client {
     }
 
     pub(super) fn api(&self) -> Result<&nbd_api_client::Client, Error> {
+        if let Some(dir) = self.settings.tls.as_deref().filter(|_| self.refreshes) {
+            open_tls(dir)?;
+        }
         self.api.as_ref().map_err(|error| error.clone().into())
     }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 use nbd_api_client::{AddressList, SERVER_ENV, Server, TLS_ENV, TOKEN_ENV, Token, read_small_file};
+use nbd_ca::Addresses;
 use serde::Deserialize;
 
 use crate::failure::Failure;
@@ -132,6 +133,32 @@ struct ConfigFile {
     output: Option<Format>,
 }
 
+impl ConfigFile {
+    /// Whether the file has a setting that belongs to one cluster.
+    const fn names_cluster(&self) -> bool {
+        self.server.is_some()
+            || self.nbd.is_some()
+            || self.token.is_some()
+            || self.token_file.is_some()
+    }
+
+    /// Replaces both lists. The file's order stays, because it begins with the nearest machine.
+    fn learn(&mut self, Addresses { api, mut nbd }: Addresses) {
+        if let Some(learnt) = Server::with_tls_at(&api) {
+            self.server = Some(match &self.server {
+                Some(written) => learnt.ordered_like(written),
+                None => learnt,
+            });
+        }
+        if !nbd.is_empty() {
+            let written = self.nbd.take().map(AddressList::joined).unwrap_or_default();
+            let position = |address: &str| written.split(',').position(|it| it == address);
+            nbd.sort_by_key(|address| position(address).unwrap_or(usize::MAX));
+            self.nbd = Some(AddressList::Array(nbd));
+        }
+    }
+}
+
 /// A string that never appears in a parse error.
 #[derive(Debug)]
 struct Secret(String);
@@ -156,6 +183,8 @@ pub(crate) struct Settings {
     pub(crate) is_other_server: bool,
     /// The NBD addresses of the configuration file, separated by commas.
     pub(crate) nbd: Option<String>,
+    /// Whether `nbd` is the list that the directory `tls` has learnt from the cluster.
+    pub(crate) is_nbd_learnt: bool,
     pub(crate) token: Option<Token>,
     /// The TLS directory, if one is set.
     pub(crate) tls: Option<PathBuf>,
@@ -201,6 +230,14 @@ impl Settings {
         }
         let complete = |server: Server| server.with_default_scheme(tls.is_some());
         let server = flags.server.clone().or(from_env).map(complete);
+        // A directory from a flag may belong to another cluster than the other settings do.
+        let is_tls_alone = server.is_none() && !file.names_cluster();
+        let source = if is_tls_alone { &tls } else { &file.tls };
+        let learnt = source.as_deref().and_then(Addresses::load);
+        let is_nbd_learnt = learnt.is_some() && *source == tls;
+        if let Some(learnt) = learnt {
+            file.learn(learnt);
+        }
         let file_server = file.server.clone().map(complete);
         // If the file names a server, only that server gets the file's token.
         let is_other_server =
@@ -227,6 +264,7 @@ impl Settings {
             is_explicit,
             is_other_server,
             nbd: file.nbd.map(AddressList::joined),
+            is_nbd_learnt,
             token,
             tls,
             format,

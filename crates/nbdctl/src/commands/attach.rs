@@ -91,6 +91,10 @@ pub(crate) struct AttachArgs {
     #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
     nbd: Vec<NbdServer>,
 
+    /// Whether `nbd` has the addresses that the TLS directory has learnt.
+    #[arg(skip)]
+    follows_cluster: bool,
+
     /// The number of connections. With several, nbd-client attaches the device: it has no writer
     /// ID and ends with its load balancer. Default: 1, and 4 wherever nbd-client is used.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
@@ -155,6 +159,7 @@ fn block_size(text: &str) -> Result<u64, String> {
 pub(crate) fn attach(mut args: AttachArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
     if args.nbd.is_empty() && args.volume.is_some() {
         args.nbd = NbdServer::configured(api_flags)?;
+        args.follows_cluster = Settings::load(api_flags)?.is_nbd_learnt;
     }
     match (&args.volume, args.grow) {
         (Some(volume), _) => block_on(attach_volume(&args, volume, api_flags))?,
@@ -221,6 +226,7 @@ async fn attach_directly(
         read_only: args.read_only || snapshot.is_some(),
         snapshot: snapshot.map(|snapshot| snapshot.id().to_owned()),
         servers: args.nbd.iter().map(ToString::to_string).collect(),
+        follows_cluster: args.follows_cluster,
         tls,
     };
     let (device, block_size, retry_for) = (args.device, args.block_size, args.retry_for.get());

@@ -81,6 +81,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         read_only: false,
         snapshot: None,
         servers: vec![server.to_string()],
+        follows_cluster: false,
         tls,
     };
     let disk = Disk {

@@ -66,6 +66,7 @@ impl Device {
             read_only: false,
             snapshot: None,
             servers: vec![endpoint(server, NBD).to_string()],
+            follows_cluster: false,
             tls: None,
         };
         target.first_session(Some(&mut WriterFile::open(file)?), TIMEOUT, TIMEOUT).await?;

@@ -179,3 +179,21 @@ fn the_file_of_the_machine_counts_only_without_one_of_the_user() {
     assert_eq!(world.settings().server.to_string(), "https://a:1");
     assert_eq!(world.settings().tls, Some(world.directory.path().join("root")));
 }
+
+#[test]
+fn learnt_addresses_replace_only_those_of_the_file() {
+    let mut world = World::new("server = ['b:1', 'gone:1']\nnbd = 'b:2'\ntls = '..'\ntoken = 't'");
+    let list = |port: u16| vec![format!("a:{port}"), format!("b:{port}")];
+    Addresses { api: list(1), nbd: list(2) }.save(world.directory.path()).unwrap();
+    let settings = world.settings();
+    assert_eq!(settings.server.to_string(), "https://b:1,https://a:1");
+    assert_eq!((settings.nbd.as_deref(), settings.is_nbd_learnt), (Some("b:2,a:2"), true));
+
+    world.env.insert(SERVER_ENV, "a:1".to_owned());
+    assert_eq!(world.settings().server.to_string(), "https://a:1");
+    assert!(world.settings().token.is_some());
+
+    let mut other = World::new("server = 'other:1'\ntoken = 't'");
+    other.env.insert(TLS_ENV, world.directory.path().display().to_string());
+    assert_eq!(other.settings().server.to_string(), "https://other:1");
+}

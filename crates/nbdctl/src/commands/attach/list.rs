@@ -74,7 +74,7 @@ fn object(listed: &Listed) -> Value {
         "size": listed.size,
         "read_only": target.map(|target| target.read_only),
         "writer_id": target.filter(|target| !target.read_only).map(|target| target.writer_id),
-        "servers": target.map(|target| &target.servers),
+        "servers": target.map(|target| target.current_servers()),
         "tls": target.map(|target| target.tls.is_some()),
         "state": state,
         "detail": detail,

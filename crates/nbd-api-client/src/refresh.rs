@@ -1,0 +1,104 @@
+//! Keeps a TLS directory from `nbdctl join` current: addresses, CAs, revocations and certificate.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use nbd_ca::Addresses;
+use nbd_tls::{LoadError, Tls};
+
+use crate::{Client, Error, Server, requests};
+
+/// The time of this file's last change tells all processes when the last attempt began.
+const STAMP_FILE: &str = "addresses.toml";
+
+/// How often [`refresh`] asks the cluster, and how long it waits for an answer.
+#[derive(Debug, Clone, Copy)]
+pub struct RefreshPace {
+    interval: Duration,
+    timeout: Duration,
+}
+
+impl RefreshPace {
+    /// A user waits, and a script may run many commands in a row.
+    pub const COMMAND: Self =
+        Self { interval: Duration::from_secs(3), timeout: Duration::from_secs(1) };
+
+    /// A change of the CA waits for the interval. A thousand clients send 50 requests a second.
+    pub const BACKGROUND: Self =
+        Self { interval: Duration::from_secs(20), timeout: Duration::from_secs(5) };
+}
+
+/// Why a directory may be out of date. Its files stay usable.
+#[derive(Debug, thiserror::Error)]
+pub enum RefreshError {
+    #[error("cannot write to the directory: {0}")]
+    ReadOnly(io::Error),
+    #[error(transparent)]
+    Tls(#[from] LoadError),
+    #[error(transparent)]
+    Request(#[from] Error),
+    #[error(transparent)]
+    Files(#[from] nbd_ca::Error),
+    #[error("cannot renew the certificate: {0}")]
+    Renewal(String),
+}
+
+/// Stores the cluster's addresses and trust in `dir`, and renews the certificate if that is due.
+/// Returns `false` if `dir` is not enrolled, or if any process has tried this recently.
+///
+/// # Errors
+/// The directory is not usable, or no control API grants a request.
+pub fn refresh(dir: &Path, pace: RefreshPace) -> Result<bool, RefreshError> {
+    let Some(known) = Addresses::load(dir) else { return Ok(false) };
+    let Some(server) = Server::with_tls_at(&known.api) else { return Ok(false) };
+    if !begin_attempt(&dir.join(STAMP_FILE), pace.interval).map_err(RefreshError::ReadOnly)? {
+        return Ok(false);
+    }
+    let client = Client::new(server, None, Some(dir))?.with_timeout(pace.timeout);
+    let answer = client.ask(&requests::addresses())?;
+    // A control API that has just started may know no addresses yet.
+    let newest = |new: Vec<String>, old: Vec<String>| if new.is_empty() { old } else { new };
+    let (api, nbd) = (newest(answer.api, known.api), newest(answer.nbd, known.nbd));
+    Addresses { api, nbd }.save(dir)?;
+    // The trust comes first, because the next CA may sign the new certificate.
+    if let Some(trust) = &answer.trust {
+        nbd_ca::install_trust(dir, trust)?;
+    }
+    if answer.renewal_due {
+        let (tls, url) = (Tls::open_client(dir)?, client.responsive_server()?.to_string());
+        nbd_service::tls::renew_client(&tls, &url).map_err(RefreshError::Renewal)?;
+    }
+    Ok(true)
+}
+
+/// A failed attempt counts too, so that an outage does not delay each command.
+fn begin_attempt(stamp: &Path, interval: Duration) -> io::Result<bool> {
+    let file = File::open(stamp)?;
+    if file.metadata()?.modified()?.elapsed().is_ok_and(|age| age < interval) {
+        return Ok(false);
+    }
+    file.set_modified(SystemTime::now()).map(|()| true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_pause_also_after_a_failure_or_a_step_of_the_clock() {
+        let dir = tempfile::tempdir().unwrap();
+        let attempt = || refresh(dir.path(), RefreshPace::BACKGROUND);
+        assert!(!attempt().unwrap(), "the directory is not enrolled");
+        let server = nbd_testkit::ScriptedServer::start(Vec::new());
+        let api = vec![server.url.replace("http://", "")];
+        Addresses { api, nbd: Vec::new() }.save(dir.path()).unwrap();
+        let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+        for last in [now - hour, now + hour] {
+            File::open(dir.path().join(STAMP_FILE)).unwrap().set_modified(last).unwrap();
+            assert!(matches!(attempt(), Err(RefreshError::Tls(_))));
+            assert!(!attempt().unwrap());
+        }
+    }
+}
