@@ -14,7 +14,8 @@
 //! - `replica` calls one replica directly, without a control API.
 //! - `recover` changes the data directory of a stopped node after the loss of a majority.
 //! - `ca` creates, renews and revokes the certificates of a cluster.
-//! - `token` adds a token to the token file of the control API.
+//! - `token` creates, lists and removes the tokens of the control API.
+//! - `invite` lets machines and clients join.
 //! - `probe` sends one HTTP request.
 //! - `completions` completes command lines in a shell.
 //! - `child` executes a program that ends with its parent.
@@ -38,6 +39,7 @@ pub(crate) mod export;
 pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod internal;
+pub(crate) mod invite;
 pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod operation;

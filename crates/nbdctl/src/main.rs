@@ -12,6 +12,7 @@
 //! - `copying` has the flags, the display and the signals of the commands that copy.
 //! - `labels` parses and formats labels.
 //! - `once` makes a request safe to repeat after a lost response.
+//! - `revocation` waits until all processes refuse a certificate or token.
 //! - `data_dir` opens the data directory of a stopped node.
 //! - `nbd_address`, `size` and `snapshot_name` parse `--nbd`, `--size` and `VOLUME@NAME`.
 //! - `user_dirs` finds the user's directories for state and certificates.
@@ -26,6 +27,7 @@ mod labels;
 mod nbd_address;
 mod once;
 mod output;
+mod revocation;
 mod shell;
 mod size;
 mod snapshot_name;
@@ -40,8 +42,8 @@ use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
     aliases, attach, backup, balancer, ca, cluster, completions, df, events, export, health,
-    import, internal, mirror, node, operation, probe, program, qemu_disk, recover, replica, repo,
-    restore, session, shard, snapshot, support_bundle, tls, token, top, up, volume,
+    import, internal, invite, mirror, node, operation, probe, program, qemu_disk, recover, replica,
+    repo, restore, session, shard, snapshot, support_bundle, tls, token, top, up, volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -140,7 +142,10 @@ enum Command {
     /// Create, renew and revoke the certificates for TLS.
     #[command(after_help = ca::HELP)]
     Ca(Box<ca::Args>),
-    /// Create tokens for the control API.
+    /// Invite a machine, a client or an admin to the cluster.
+    #[command(after_help = invite::HELP, aliases = ["invites", "invitation", "invitations"])]
+    Invite(invite::Args),
+    /// Create, list and remove tokens for the control API.
     #[command(after_help = token::HELP, alias = "tokens")]
     Token(token::Args),
     /// Show and change the replicas of a shard. For use without a control API.
@@ -156,8 +161,8 @@ enum Command {
 }
 
 /// Commands that do not use the control API.
-const WITHOUT_API: [&str; 8] =
-    ["up", "service", "detach", "token", "replica", "balance", "probe", "completions"];
+const WITHOUT_API: [&str; 7] =
+    ["up", "service", "detach", "replica", "balance", "probe", "completions"];
 
 /// Builds the command line. The help shows the API flags only for commands that use the API.
 fn command() -> clap::Command {
@@ -171,13 +176,17 @@ fn command() -> clap::Command {
     for name in WITHOUT_API {
         command = command.mut_subcommand(name, |command| override_flags(command, &hidden));
     }
-    // Of these flags, `ca`, `devices` and `repo` use only those for the output.
+    // Of these flags, `devices`, `repo` and some commands of `ca` use only those for the output.
     let unused =
         |arg: &&clap::Arg| matches!(arg.get_id().as_str(), "server" | "token_file" | "tls");
     let unused: Vec<clap::Arg> = hidden.iter().filter(unused).cloned().collect();
     command = command.mut_subcommand("devices", |command| override_flags(command, &unused));
     command = command.mut_subcommand("repo", |command| override_flags(command, &unused));
-    command.mut_subcommand("ca", |command| override_flags(command, &unused))
+    command.mut_subcommand("ca", |parent| {
+        ca::LOCAL_COMMANDS.into_iter().fold(parent, |parent, name| {
+            parent.mut_subcommand(name, |command| override_flags(command, &unused))
+        })
+    })
 }
 
 /// Overrides the global flags with `hidden` in a command and all its subcommands.
@@ -233,7 +242,8 @@ fn main() -> ExitCode {
         Command::Repo(args) => repo::run(&args, &api_flags),
         Command::Recover(args) => recover::run(&args, &api_flags),
         Command::Ca(args) => ca::run(&args, &api_flags),
-        Command::Token(args) => return without_api(&api_flags, || exit_code(token::run(&args))),
+        Command::Invite(args) => invite::run(args, &api_flags),
+        Command::Token(args) => token::run(args, &api_flags),
         Command::Balance(args) => {
             let api_flags = api_flags.with_tls(None);
             return without_api(&api_flags, || exit_code(nbd_balance::program::run(*args)));

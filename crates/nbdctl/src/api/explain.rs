@@ -131,10 +131,11 @@ fn option(field: &str) -> String {
         ("keep_deleted_seconds", _) => "--keep-deleted, in seconds".to_owned(),
         ("replace_after_seconds", _) => "--replace-after, in seconds".to_owned(),
         ("default_size", _) => "--default-size".to_owned(),
+        ("seconds", _) => "--for, in seconds".to_owned(),
         (IDEMPOTENCY_KEY, _) => "--key".to_owned(),
         (
             "size" | "description" | "force" | "requests" | "grpc" | "prefix" | "sort" | "limit"
-            | "shard" | "volume" | "zone",
+            | "shard" | "volume" | "zone" | "uses",
             _,
         ) => format!("--{name}"),
         ("name" | "node" | "source" | "snapshot", _) => format!("the {name}"),

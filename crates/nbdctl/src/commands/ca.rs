@@ -1,7 +1,8 @@
-//! `nbdctl ca`: the command line of the cluster CA ([`nbd_ca`]). It needs no running cluster.
+//! `nbdctl ca`: the command line of the cluster CA ([`nbd_ca`]).
 //!
 //! - `flags`: the subcommands and their flags.
 //! - `report`: tables, JSON, and the hints for errors.
+//! - `shared`, `rotate`: the commands for a record that the cluster holds. Only they need a server.
 //! - `install`: the directory in which libnbd looks for a client's certificate.
 //! - `owner`: gives new directories to the user of the services.
 //! - `kubernetes`: TLS directories as Secrets.
@@ -11,17 +12,19 @@ mod install;
 mod kubernetes;
 mod owner;
 mod report;
+mod rotate;
+mod shared;
 
 use std::path::{Path, PathBuf};
 
-use nbd_ca::{Authority, Certificate, Error, Node, Policy, Role, Setup, Validity};
+use nbd_ca::{Authority, Certificate, Error, Node, Policy, ROOT, Role, Setup, Validity};
 use nbd_service::ClusterConfig;
 use nbd_service::cluster::NodeConfig;
 
-pub(crate) use self::flags::{Args, HELP};
+pub(crate) use self::flags::{Args, HELP, LOCAL_COMMANDS};
 use self::flags::{Command, Init, Issue, Renew};
 use self::report::Report;
-use crate::api::ApiFlags;
+use crate::api::{ApiFlags, Settings, is_enrolled};
 use crate::commands::up;
 use crate::failure::Failure;
 use crate::output::CommandContext;
@@ -39,19 +42,23 @@ const DIRECTORY_OF_UNITS: &str = "/var/lib/cinderblock/tls";
 pub(crate) const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
-    if let Some(flag @ ("--server" | "--token-file" | "--tls")) = api_flags.first_set() {
-        let failure = Failure::usage(format!("ca uses no server; remove {flag}"));
-        return Err(failure.hint("--dir names the directory of the CA"));
-    }
-    let mut out = CommandContext::new(api_flags)?.out;
+    let CommandContext { client, mut out } = CommandContext::new(api_flags)?;
     let dir = args.dir.as_deref();
     dir.map(nbd_backup::store::refuse_remote).transpose()?;
+    let found = open(dir, client.settings());
+    if uses_cluster(args, &found, client.settings())? {
+        return shared::run(args, found, &client, &mut out);
+    }
+    if let Some(flag @ ("--server" | "--token-file" | "--tls")) = api_flags.first_set() {
+        let failure = Failure::usage(format!("a local CA uses no server; remove {flag}"));
+        return Err(failure.hint("--dir names the directory of the CA"));
+    }
     let (ca, report) = match &args.command {
         Command::Init(flags) if !flags.next => {
             init(dir.unwrap_or_else(|| DIRECTORY.as_ref()), flags)?
         }
         command => {
-            let ca = open(dir)?;
+            let ca = found?;
             let report = match command {
                 Command::Init(_) => add_next(&ca),
                 Command::Issue(flags) => issue(&ca, flags),
@@ -59,6 +66,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
                 Command::Revoke { name } => revoke(&ca, name),
                 Command::Retire => retire(&ca),
                 Command::List { all } => list(&ca, *all),
+                Command::Adopt | Command::Rotate(_) => unreachable!("these use the cluster"),
             };
             (ca, report?)
         }
@@ -69,13 +77,32 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     report.print(&mut out)
 }
 
-fn open(dir: Option<&Path>) -> Result<Authority, Error> {
+fn uses_cluster(
+    args: &Args,
+    found: &Result<Authority, Error>,
+    settings: &Settings,
+) -> Result<bool, Error> {
+    match args.command {
+        Command::Adopt | Command::Rotate(_) => Ok(true),
+        Command::List { .. } if args.kubernetes => Ok(false),
+        Command::List { .. } | Command::Revoke { .. } => match found {
+            Ok(ca) => ca.is_shared(),
+            Err(_) => Ok(args.dir.is_none() && settings.is_explicit),
+        },
+        _ => Ok(false),
+    }
+}
+
+fn open(dir: Option<&Path>, settings: &Settings) -> Result<Authority, Error> {
+    // Root's directory on a machine lies beside the CA.
+    let of_root = settings.tls.as_deref().filter(|it| it.ends_with(ROOT) && is_enrolled(it));
+    let of_machine = of_root.and_then(Path::parent).into_iter();
     match dir {
         Some(dir) => Authority::open(dir),
         None => Authority::open(DIRECTORY.as_ref()).or_else(|error| match error {
-            Error::Missing(_) => [DIRECTORY_OF_UP, DIRECTORY_OF_UNITS]
-                .iter()
-                .find_map(|dir| Authority::open(dir.as_ref()).ok())
+            Error::Missing(_) => of_machine
+                .chain([Path::new(DIRECTORY_OF_UP), Path::new(DIRECTORY_OF_UNITS)])
+                .find_map(|dir| Authority::open(dir).ok())
                 .ok_or(error),
             error => Err(error),
         }),
@@ -167,6 +194,9 @@ fn renew(ca: &Authority, flags: &Renew) -> Result<Report, Failure> {
     let renewed = ca.renew(&names, &common.hosts, common.days.map(Validity::days))?;
     let advice = match (renewed.first(), target) {
         (Some(certificate), target @ Some(_)) => deliver(ca, certificate, target)?,
+        _ if names.is_empty() && is_enrolled(&ca.path().join(ROOT)) => {
+            "The processes of this machine load the new certificates by themselves.".to_owned()
+        }
         _ if belongs_to_up(ca) => {
             "Copy its directory to each client. `nbdctl up` needs no copy or restart.".to_owned()
         }

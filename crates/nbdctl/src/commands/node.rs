@@ -113,6 +113,9 @@ Examples:
 
 If placement is manual, or the other nodes cannot take the replicas, the exit code is 3.";
 
+const STOLEN_MACHINE: &str = "note: a machine from `nbdctl init` or `nbdctl join` has the CA's \
+                              key; if it was stolen, run `nbdctl ca rotate` after the removal";
+
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
     match args.command {
@@ -148,6 +151,9 @@ fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Fai
     for warning in warnings.filter(|warning| warning.kind == "stale_contacts") {
         let text = format!("warning: {}: {}", warning.message, warning.advice);
         _ = writeln!(std::io::stderr(), "{}", human::visible(&text));
+    }
+    if context.client.ask(&requests::addresses()).is_ok_and(|it| it.trust.is_some()) {
+        nbd_service::stderr::print_line(STOLEN_MACHINE);
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Subcommand, ValueEnum};
 use nbd_access::Project;
 use nbd_ca::{DAYS_MAX, Mode, Role};
-use nbd_service::HostPort;
+use nbd_service::{HostPort, HumanDuration};
 
 use super::owner::Owner;
 
@@ -17,13 +17,20 @@ Examples:
   nbdctl ca issue node nbd-1-5 --host 10.0.0.15      # for nbd-replica --join
   nbdctl ca renew
   nbdctl ca revoke alice
-  nbdctl ca list";
+  nbdctl ca list
+  nbdctl ca rotate
+  nbdctl ca adopt --dir /var/lib/cinderblock/tls
+
+After `nbdctl init` or `nbdctl ca adopt`, list, revoke and rotate use the control API.";
+
+/// The subcommands that never use the control API.
+pub(crate) const LOCAL_COMMANDS: [&str; 4] = ["init", "issue", "renew", "retire"];
 
 /// Flags of `nbdctl ca`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The directory of the CA. Default: ./tls, else the ./data/tls of `nbdctl up`, else
-    /// /var/lib/cinderblock/tls.
+    /// The directory of the CA. Default: ./tls, else that of the machine in the configuration
+    /// file, else the ./data/tls of `nbdctl up`, else /var/lib/cinderblock/tls.
     #[arg(long, global = true, value_name = "DIR")]
     pub(super) dir: Option<PathBuf>,
 
@@ -63,6 +70,25 @@ pub(super) enum Command {
         #[arg(long)]
         all: bool,
     },
+    /// Move the record of a CA into its running cluster, so that `nbdctl invite` works. The control
+    /// API must run with --ca of this directory.
+    #[command(after_help = HELP)]
+    Adopt,
+    /// Replace the CA and all certificates of a running cluster, or continue to do so.
+    #[command(after_help = HELP)]
+    Rotate(Rotate),
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Rotate {
+    /// How long each step waits for all machines and clients. The exit code is then 4.
+    #[arg(long, default_value = "2m", value_name = "TIME")]
+    pub(super) timeout: HumanDuration,
+
+    /// After the timeout, but at least a minute, go on without those that are missing. They must
+    /// join again.
+    #[arg(long)]
+    pub(super) force: bool,
 }
 
 #[derive(Debug, clap::Args)]

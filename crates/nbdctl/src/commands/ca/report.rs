@@ -54,7 +54,10 @@ fn print_certificates(out: &mut Output, certificates: &[Certificate]) -> Result<
             state(certificate, out.now),
             day(certificate.expires_at),
             certificate.serial.as_str().into(),
-            certificate.directory.display().to_string().into(),
+            match certificate.directory.as_os_str().is_empty() {
+                true => Cell::none(),
+                false => certificate.directory.display().to_string().into(),
+            },
         ]
     };
     let rows = certificates.iter().map(row).collect();
@@ -113,6 +116,7 @@ impl From<Error> for Failure {
             Error::NoChange | Error::CaExpired => {
                 (CONFLICT, "`nbdctl ca init --next` starts a change of the CA")
             }
+            Error::Shared => (CONFLICT, "`nbdctl ca rotate` changes the CA of a running cluster"),
             _ => return Self::new(FAILED, message),
         };
         Self::new(code, message).hint(hint)
