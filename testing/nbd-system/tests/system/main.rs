@@ -21,6 +21,7 @@ mod mirror;
 mod projects;
 mod replication;
 mod scenarios;
+mod setup;
 mod snapshots;
 mod support;
 mod tls;

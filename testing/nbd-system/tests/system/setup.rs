@@ -1,0 +1,3 @@
+//! End-to-end tests of clusters that `nbdctl init` and `nbdctl join` set up.
+
+pub(crate) mod support;
