@@ -32,6 +32,7 @@
 
 mod host;
 pub(crate) mod last_resort;
+pub(crate) mod missing_disk;
 pub(crate) mod readiness;
 mod rebuild;
 mod services;

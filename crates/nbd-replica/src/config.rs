@@ -58,6 +58,12 @@ pub struct Args {
     #[arg(long, env = "NBD_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
 
+    /// Take an empty or missing data directory for a disk that is not mounted. The node then writes
+    /// nothing, waits, and exits with code 75, so that its supervisor starts it again.
+    #[arg(long, env = "NBD_WAIT_FOR_DATA", default_value = "false", value_name = "true|false",
+          action = clap::ArgAction::Set)]
+    pub wait_for_data: bool,
+
     #[command(flatten)]
     pub tuning: Tuning,
 

@@ -45,6 +45,7 @@ mod repair;
 mod tests;
 mod usage;
 
+pub use app::missing_disk::MissingDisk;
 pub use app::{Replica, StartError};
 pub use config::{Args, Config, InvalidConfig, SnapshotsWhenFull, Tuning};
 pub use map::joining::JoinSettings;

@@ -13,7 +13,7 @@ use nbd_service::{ClusterConfig, Failure, HostPort, Reloader, program, shutdown}
 
 use crate::app::last_resort;
 use crate::map::machine;
-use crate::{Args, Config, InvalidConfig, JoinSettings, Replica, StartError};
+use crate::{Args, Config, InvalidConfig, JoinSettings, MissingDisk, Replica, StartError};
 
 /// Parses the command line, serves until shutdown, and returns the exit code.
 pub fn main() -> ExitCode {
@@ -34,6 +34,12 @@ pub fn run(args: Args) -> Result<(), Failure> {
         write!(io::stdout(), "{report}")
             .context("the log was discarded, but the report is lost")?;
         return Ok(());
+    }
+    if args.wait_for_data
+        && !args.check_config
+        && let Some(missing) = MissingDisk::detect(&args.data_dir, args.node.as_ref())
+    {
+        return program::run(args.log_format, |_| missing.wait());
     }
     let zone = JoinFlags::value("--zone", args.zone.as_deref()).map_err(Failure::usage)?;
     let complete = |config: Config| {
