@@ -1,6 +1,7 @@
 //! The subcommands.
 //!
 //! - `up` runs a whole cluster on this machine.
+//! - `init` and `join` (in `setup`) make this machine a part or a client of a cluster.
 //! - `service` (in `program`) runs one service, as does a link with the name of the service.
 //! - `volume`, `snapshot`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top`
 //!   use the control API.
@@ -51,6 +52,7 @@ pub(crate) mod replica;
 pub(crate) mod repo;
 pub(crate) mod restore;
 pub(crate) mod session;
+pub(crate) mod setup;
 pub(crate) mod shard;
 pub(crate) mod snapshot;
 pub(crate) mod support_bundle;

@@ -43,7 +43,7 @@ use self::commands::program::Service;
 use self::commands::{
     aliases, attach, backup, balancer, ca, cluster, completions, df, events, export, health,
     import, internal, invite, mirror, node, operation, probe, program, qemu_disk, recover, replica,
-    repo, restore, session, shard, snapshot, support_bundle, tls, token, top, up, volume,
+    repo, restore, session, setup, shard, snapshot, support_bundle, tls, token, top, up, volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -66,6 +66,12 @@ struct Args {
 enum Command {
     /// Start a whole cluster on this machine.
     Up(Box<up::Args>),
+    /// Create a cluster with TLS, of which this is the first machine.
+    #[command(after_help = setup::init::HELP)]
+    Init(Box<setup::init::Args>),
+    /// Join a cluster as a machine, client or admin, with the token of an invitation.
+    #[command(after_help = setup::join::HELP)]
+    Join(Box<setup::join::Args>),
     /// Run one service, such as nbd-replica, nbd-lb or nbd-control.
     #[command(after_help = program::HELP)]
     Service(program::Args),
@@ -161,8 +167,8 @@ enum Command {
 }
 
 /// Commands that do not use the control API.
-const WITHOUT_API: [&str; 7] =
-    ["up", "service", "detach", "replica", "balance", "probe", "completions"];
+const WITHOUT_API: [&str; 9] =
+    ["up", "init", "join", "service", "detach", "replica", "balance", "probe", "completions"];
 
 /// Builds the command line. The help shows the API flags only for commands that use the API.
 fn command() -> clap::Command {
@@ -223,6 +229,12 @@ fn main() -> ExitCode {
     };
     let done = match command {
         Command::Up(args) => return without_api(&api_flags, || exit_code(up::run(*args))),
+        Command::Init(args) => {
+            return without_api(&api_flags, || exit_code(setup::init::run(&args)));
+        }
+        Command::Join(args) => {
+            return without_api(&api_flags, || exit_code(setup::join::run(&args)));
+        }
         Command::Service(args) => return without_api(&api_flags, || program::run(args)),
         Command::Replica(args) => {
             let api_flags = api_flags.with_tls(None);

@@ -292,7 +292,7 @@ fn default_file(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
     if lacks_own && File::open(&machine).is_ok() { Some(machine) } else { own }
 }
 
-fn user_file(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
+pub(crate) fn user_file(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
     // The XDG specification requires ignoring relative paths.
     let xdg = env("XDG_CONFIG_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
     let directory = xdg.or_else(|| env("HOME").map(|home| Path::new(&home).join(".config")))?;

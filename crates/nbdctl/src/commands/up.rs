@@ -9,10 +9,12 @@
 //! - `tls`: the CA and the load balancer's certificate, for clients that want TLS.
 //! - `threads`, `processes`: the two ways to run the services.
 //! - `supervisor`: tracks the services and stops them in order.
+//! - `machine`: runs the services of `nbdctl init --dir` and `nbdctl join --dir` likewise.
 //! - `welcome`: the message that is printed once the cluster is up.
 
 mod directory;
 mod log_size;
+pub(crate) mod machine;
 mod plan;
 mod ports;
 mod processes;
@@ -34,6 +36,8 @@ use tokio::time::{Instant, sleep_until};
 pub(crate) use self::directory::LOCK_FILE;
 pub(crate) use self::plan::BALANCER_NAME;
 use self::plan::Plan;
+pub(crate) use self::ports::check as check_ports;
+pub(crate) use self::processes::is_ready;
 use self::shape::ShapeFlags;
 use self::supervisor::{BALANCER, CONTROL, ServiceEvent, ServiceState, Supervisor};
 
@@ -186,13 +190,13 @@ async fn watch(
 
 /// Prints to standard output and ignores errors. The cluster must keep running, and stop cleanly,
 /// even if Ctrl-C has killed the reader of a pipe.
-fn print_out(text: &str) {
+pub(crate) fn print_out(text: &str) {
     let mut stdout = std::io::stdout();
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }
 
 /// Prints a line to standard error and ignores errors.
-fn print_err(line: &str) {
+pub(crate) fn print_err(line: &str) {
     nbd_service::stderr::print_line(&nbd_rpc::strip_os_error_codes(line));
 }
 

@@ -36,7 +36,7 @@ pub(super) fn assign_port(address: &HostPort) -> anyhow::Result<HostPort> {
 ///
 /// # Errors
 /// Names the first address that cannot be bound, and its purpose.
-pub(super) fn check(listen_addresses: &[ListenAddress]) -> anyhow::Result<()> {
+pub(crate) fn check(listen_addresses: &[ListenAddress]) -> anyhow::Result<()> {
     let started_at = Instant::now();
     let mut held = Vec::with_capacity(listen_addresses.len());
     for (what, address) in listen_addresses {

@@ -5,7 +5,7 @@
 //! to its standard error, and adds the name of the service.
 
 use std::env;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::machine::MachineService;
 use super::plan::Plan;
 use super::supervisor::{Phase, READY_POLL, ServiceEvent, ServiceHandle, Supervisor};
 use crate::shell;
@@ -48,12 +49,22 @@ struct ProcessConfig {
     /// The argument of `nbdctl service`.
     service: &'static str,
     flags: Vec<String>,
+    launch: Launch,
     /// The address that serves `/readyz`, as host:port.
     http: String,
     log_format: LogFormat,
     /// The time that the service has to finish in-flight requests.
     shutdown_deadline: Duration,
     restart: bool,
+}
+
+/// Where a process gets its program and its settings.
+#[derive(Debug)]
+enum Launch {
+    /// The running program, with flags alone.
+    Running,
+    /// The program that is installed now, with these further variables.
+    Installed(Vec<(String, String)>),
 }
 
 /// Starts all services. With `restart`, a service that exits is restarted.
@@ -73,17 +84,42 @@ pub(super) fn start(plan: &Plan, restart: bool) -> Result<Supervisor, Failure> {
             nbdctl: nbdctl.clone(),
             service,
             flags,
+            launch: Launch::Running,
             http: http.to_string(),
             log_format: plan.log_format,
             shutdown_deadline: plan.tuning.shutdown_deadline.get(),
             restart,
         });
-    let setups: Vec<ProcessConfig> = setups.collect();
+    Ok(supervise_all(setups.collect()))
+}
+
+/// Like [`start`], for the services of one machine. Each start runs the file `nbdctl` anew.
+pub(super) fn start_installed(
+    nbdctl: &Path,
+    services: &[MachineService],
+    shutdown_deadline: Duration,
+) -> Supervisor {
+    let setups = services.iter().map(|service| ProcessConfig {
+        name: service.program.to_owned(),
+        nbdctl: nbdctl.to_owned(),
+        service: service.program,
+        flags: Vec::new(),
+        launch: Launch::Installed(service.variables.clone()),
+        http: service.http.clone(),
+        // A line in JSON stays JSON, and a line of text still gets its prefix.
+        log_format: LogFormat::Json,
+        shutdown_deadline,
+        restart: true,
+    });
+    supervise_all(setups.collect())
+}
+
+fn supervise_all(setups: Vec<ProcessConfig>) -> Supervisor {
     let (supervisor, handles) = Supervisor::new(setups.len());
     for (setup, handle) in setups.into_iter().zip(handles) {
         tokio::spawn(supervise(setup, handle));
     }
-    Ok(supervisor)
+    supervisor
 }
 
 /// Runs a service, and restarts it if configured, until the supervisor stops it.
@@ -165,17 +201,24 @@ async fn terminate(child: &mut Child, finish: Duration) -> std::io::Result<ExitS
 
 impl ProcessConfig {
     fn command(&self) -> Command {
-        let mut command = Command::new(CURRENT_EXE);
+        let mut command = Command::new(match self.launch {
+            Launch::Running => Path::new(CURRENT_EXE),
+            Launch::Installed(_) => self.nbdctl.as_path(),
+        });
         command.arg0("nbdctl").arg("service").arg(format!("--parent={}", std::process::id()));
         command.arg(self.service).args(&self.flags);
-        // The flags already include the settings from these variables.
-        for (name, _) in env::vars_os() {
-            if name.as_encoded_bytes().starts_with(b"NBD_") {
-                command.env_remove(name);
-            }
-        }
         if env::var_os("RUST_LOG").is_none_or(|filter| filter.is_empty()) {
             command.env("RUST_LOG", super::LOG_FILTER);
+        }
+        if let Launch::Installed(variables) = &self.launch {
+            command.envs(variables.iter().cloned());
+        } else {
+            // The flags already include the settings from these variables.
+            for (name, _) in env::vars_os() {
+                if name.as_encoded_bytes().starts_with(b"NBD_") {
+                    command.env_remove(name);
+                }
+            }
         }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         command.process_group(0).kill_on_drop(true);
@@ -217,7 +260,7 @@ fn named(line: &str, name: &str, format: LogFormat) -> String {
 }
 
 /// Whether `/readyz` returns status 200.
-async fn is_ready(http: &str) -> bool {
+pub(crate) async fn is_ready(http: &str) -> bool {
     let ask = async {
         let mut stream = TcpStream::connect(http).await.ok()?;
         stream.write_all(b"GET /readyz HTTP/1.0\r\nhost: nbdctl\r\n\r\n").await.ok()?;

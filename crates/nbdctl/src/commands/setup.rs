@@ -1,0 +1,27 @@
+//! `nbdctl init` and `nbdctl join`: set up this machine as a part of a cluster, or as its client.
+//!
+//! Both check their input, get certificates, start the node once in their own process, write the
+//! settings, and start the services. Each step can be repeated after a crash.
+//!
+//! - `init`, `join`: the order of the steps.
+//! - `progress`: the file that records the finished steps.
+//! - `machine`, `address`: the flags of a machine, and their checks.
+//! - `layout`, `files`: where the files are, and how they are written.
+//! - `first_start`: forms the cluster, or registers the node in it.
+//! - `settings`, `env_file`: the settings of the services and of `nbdctl`.
+//! - `services`, `systemd`: start the services, and wait until they serve.
+//! - `summary`: what the commands print.
+
+mod address;
+mod env_file;
+mod files;
+mod first_start;
+pub(crate) mod init;
+pub(crate) mod join;
+mod layout;
+mod machine;
+mod progress;
+mod services;
+mod settings;
+mod summary;
+mod systemd;

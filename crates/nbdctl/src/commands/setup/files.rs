@@ -1,0 +1,85 @@
+//! Writes that a crash never leaves half done, and the owner of the services' files.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown,
+};
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+
+/// The user and group that run the services.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Account {
+    pub(super) user: u32,
+    pub(super) group: u32,
+}
+
+impl Account {
+    /// Takes over `path` and all below it. Follows no link below `path`.
+    pub(super) fn take(self, path: &Path) -> Result<()> {
+        let taken = fs::canonicalize(path).and_then(|path| self.take_tree(&path));
+        taken.with_context(|| format!("cannot set the owner of {}", path.display()))
+    }
+
+    fn take_tree(self, path: &Path) -> io::Result<()> {
+        if fs::symlink_metadata(path)?.is_dir() {
+            fs::read_dir(path)?.try_for_each(|entry| self.take_tree(&entry?.path()))?;
+        }
+        lchown(path, Some(self.user), Some(self.group))
+    }
+
+    /// The first directory above `path` whose mode keeps this account out.
+    pub(super) fn barrier(self, path: &Path) -> Option<&Path> {
+        let is_closed = |it: fs::Metadata| {
+            let search_bit = match (it.uid() == self.user, it.gid() == self.group) {
+                (true, _) => 0o100,
+                (false, true) => 0o010,
+                (false, false) => 0o001,
+            };
+            it.mode() & search_bit == 0
+        };
+        path.ancestors().skip(1).find(|dir| fs::metadata(dir).is_ok_and(is_closed))
+    }
+}
+
+/// Returns `None` if the file does not exist.
+pub(super) fn read(path: &Path) -> Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+/// Replaces a file atomically and durably. It gets the group of its directory.
+pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
+    let directory = path.parent().context("a file needs a directory")?;
+    let unfinished = path.with_added_extension("new");
+    let replace = || -> io::Result<()> {
+        // An interrupted run may have left the file.
+        let _ = fs::remove_file(&unfinished);
+        let mut file =
+            File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+        // Only root needs this, for the services. It can fail for other users.
+        let _ = fchown(&file, None, Some(fs::metadata(directory)?.gid()));
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&unfinished, path)?;
+        File::open(directory)?.sync_all()
+    };
+    replace().with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Creates a missing directory durably. All users may pass through the parents that it creates.
+pub(super) fn create_directory(path: &Path, mode: u32) -> Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
+    create_directory(parent, 0o755)?;
+    // One call sets the mode, so that no crash leaves a directory with that of the umask.
+    let umask = rustix::process::umask(rustix::fs::Mode::empty());
+    let created = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+    rustix::process::umask(umask);
+    let synced = created.and_then(|()| File::open(parent)?.sync_all());
+    synced.with_context(|| format!("cannot create the directory {}", path.display()))
+}

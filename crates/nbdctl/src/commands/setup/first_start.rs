@@ -1,0 +1,185 @@
+//! Runs the node once in this process, to form the cluster or to register in it.
+//!
+//! Only this start creates a data directory. So no service ever has a setting with which it would
+//! form a cluster, or fill the root disk in place of a missing one.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use clap::{CommandFactory as _, Parser as _};
+use nbd_map::{Join, JoinError};
+use nbd_model::{ClusterId, ClusterName, Zone};
+use nbd_replica::{Config, JoinSettings, Replica, StartError, Tuning};
+use nbd_rpc::v1::map_client::MapClient;
+use nbd_rpc::{Channels, OwnRole, Security, v1};
+use nbd_service::tls::Tls;
+use nbd_service::{
+    ClusterConfig, HostPort, NodeAddresses, NodeConfig, VolumePolicy, program, telemetry,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::layout::Layout;
+use super::machine::Machine;
+use super::progress::Progress;
+use super::{files, settings};
+use crate::data_dir::{followed_map, stored_map};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, UNAVAILABLE};
+
+/// The copies of each shard in a new cluster.
+pub(super) const REPLICAS: u8 = 3;
+
+/// A day is enough to notice a wrong deletion.
+const KEEP_DELETED_MS: u64 = 24 * 3600 * 1000;
+
+/// A single node needs about a second, unless its disk is very slow.
+const FORM_TIMEOUT: Duration = Duration::from_secs(60);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Words of the leader's refusals that no repeat overcomes: for a name, an address or a release.
+const CONFLICTS: [&str; 5] =
+    ["another name", "other ports", "format level", "was removed", "the limit"];
+
+/// Forms a cluster of one shard on this node. Returns its ID.
+pub(super) fn form(
+    layout: &Layout,
+    machine: &Machine,
+    name: &ClusterName,
+) -> Result<ClusterId, Failure> {
+    run(layout, machine, async {
+        if let Some(id) = formed_id(machine) {
+            return Ok(id);
+        }
+        let node = machine.node()?;
+        let [nbd, grpc, http] = machine.node_addresses().map(|it| it.parse::<HostPort>());
+        let addresses = NodeAddresses { nbd: nbd?, grpc: grpc?, http: http? };
+        let nodes = vec![NodeConfig::new(node.clone(), addresses)];
+        let volumes = VolumePolicy { auto_create: false, ..VolumePolicy::default() };
+        let cluster = ClusterConfig::new(name.clone(), nodes, vec![vec![node.clone()]], volumes)?;
+        let config =
+            Config::new(cluster, node, machine.data_dir.clone(), tuning(layout, machine)?)?;
+        let tls = Tls::open(&layout.tls().join(&machine.name))?;
+        let replica = start(config.with_tls(Some(tls)), machine).await?;
+        let id = set_defaults(layout, machine, name).await;
+        replica.stop().await.map_err(|reason| anyhow!(reason))?;
+        id
+    })
+}
+
+/// Registers the node, unless its data directory is that of a member.
+pub(super) fn register(
+    layout: &Layout,
+    machine: &Machine,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    run(layout, machine, async {
+        if stored_map(&machine.data_dir).is_some() {
+            return Ok(());
+        }
+        let addresses = progress.nodes.iter().map(|address| address.parse::<HostPort>());
+        let join = Join {
+            addresses: addresses.collect::<Result<_, _>>()?,
+            name: Some(progress.cluster.parse()?),
+            id: progress.cluster_id.as_deref().map(str::parse::<ClusterId>).transpose()?,
+        };
+        let (node, advertise) = (Some(machine.node()?), Some(machine.host.clone()));
+        let settings = JoinSettings { join, node, advertise, ports: machine.node_ports };
+        let tls = Some(Tls::open(&layout.tls().join(&machine.name))?);
+        let (data_dir, tuning) = (machine.data_dir.clone(), tuning(layout, machine)?);
+        let config = Config::joining(settings, None, data_dir, tuning, tls).await;
+        let replica = start(config.map_err(|error| explain(error, machine))?, machine).await?;
+        replica.stop().await.map_err(|reason| anyhow!(reason))
+    })
+}
+
+/// Runs `work`, and gives the files that the node has written to the user of the services.
+fn run<T>(
+    layout: &Layout,
+    machine: &Machine,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T, Failure> {
+    files::create_directory(&machine.data_dir, 0o700)?;
+    let runtime = program::runtime().build().context("start the threads of the node")?;
+    let result = runtime.block_on(work);
+    // This closes the last sockets and files, which the service is about to open.
+    drop(runtime);
+    if let Some(account) = layout.account {
+        account.take(&machine.data_dir)?;
+        account.take(&layout.tls().join(&machine.name))?;
+    }
+    Ok(result?)
+}
+
+async fn start(config: Config, machine: &Machine) -> Result<Replica> {
+    let zone = machine.zone.as_deref().map(str::parse::<Zone>).transpose()?;
+    let started = Replica::start(config.with_zone(zone), telemetry::metrics_recorder()?).await;
+    Ok(started.map_err(|error| explain(error, machine))?)
+}
+
+/// The tuning that the service will have, because the first start fixes the size of log files.
+fn tuning(layout: &Layout, machine: &Machine) -> Result<Tuning, Failure> {
+    let variables = settings::variables(layout, &["replica", &machine.name])?;
+    let command = Tuning::command();
+    let flags = command.get_arguments().filter_map(|flag| {
+        let wanted = flag.get_env()?.to_str()?;
+        let (_, value) = variables.iter().rfind(|(name, _)| name == wanted)?;
+        Some(format!("--{}={value}", flag.get_long()?))
+    });
+    Tuning::try_parse_from(["nbd-replica".to_owned()].into_iter().chain(flags))
+        .map_err(|error| Failure::usage(format!("a variable of the node is invalid: {error}")))
+}
+
+/// The cluster's ID, once the node has stored a map with which it can start alone.
+fn formed_id(machine: &Machine) -> Option<ClusterId> {
+    followed_map(&machine.data_dir).filter(|map| map.replicas == REPLICAS)?.cluster
+}
+
+/// Changes the settings as the control API would.
+async fn set_defaults(layout: &Layout, machine: &Machine, name: &ClusterName) -> Result<ClusterId> {
+    let tls = Tls::open(&layout.tls().join(nbd_ca::CONTROL))?;
+    let channels = Channels::new(&Security::new(Some(tls), name, OwnRole::Control));
+    let [_, grpc, _] = machine.node_addresses();
+    let mut client = MapClient::new(channels.to(None, &grpc)?);
+    let (began, mut obstacle) = (Instant::now(), "the node has stored no map".to_owned());
+    while began.elapsed() < FORM_TIMEOUT {
+        if let Some(id) = formed_id(machine) {
+            return Ok(id);
+        }
+        if let Some(id) = stored_map(&machine.data_dir).and_then(|map| map.cluster) {
+            let request = v1::SetClusterRequest {
+                to: Some(v1::ShardAddress {
+                    cluster: format!("{name}/{id}"),
+                    ..Default::default()
+                }),
+                placement: v1::Placement::Auto.into(),
+                keep_deleted_ms: Some(KEEP_DELETED_MS),
+                replicas: Some(REPLICAS.into()),
+                ..Default::default()
+            };
+            if let Ok(Err(status)) = timeout(FORM_TIMEOUT, client.set_cluster(request)).await {
+                obstacle = nbd_rpc::reason(&status);
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    bail!("the cluster has not formed: {obstacle}; repeat this command")
+}
+
+fn explain(error: StartError, machine: &Machine) -> Failure {
+    let code = match &error {
+        StartError::Config(_) => nbd_service::exit::USAGE,
+        StartError::Join(JoinError::Denied(..)) => NOT_ALLOWED,
+        StartError::Listen(_) | StartError::Join(JoinError::OtherCluster(..)) => CONFLICT,
+        StartError::Refused(why) if CONFLICTS.iter().any(|words| why.contains(words)) => CONFLICT,
+        StartError::Refused(_) | StartError::Join(_) => UNAVAILABLE,
+        _ => FAILED,
+    };
+    let failure = Failure::with_code(code, &error.into());
+    if code != UNAVAILABLE {
+        return failure;
+    }
+    let [_, grpc, _] = machine.node_ports;
+    failure.hint(format!(
+        "open TCP port {grpc} between the machines, check `nbdctl health`, and repeat this command"
+    ))
+}

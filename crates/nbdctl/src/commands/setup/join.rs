@@ -1,0 +1,247 @@
+//! `nbdctl join`: uses an invitation, as a machine, client or admin.
+//!
+//! A member offers a new token to the cluster, because it may come from `invite --replace`. If the
+//! cluster refuses it, the member stays as it is.
+
+use std::fs;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use nbd_api::enrolment::{Enrolled, InvitationKind};
+use nbd_api_client::{EnrolError, enrol};
+use nbd_ca::{Applicant, JoinToken};
+use nbd_model::ClusterId;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::layout::{self, Layout};
+use super::machine::{Machine, MachineFlags};
+use super::progress::{Progress, Stage};
+use super::{first_start, services, settings, summary, systemd};
+use crate::commands::up::{print_err, print_out};
+use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, UNAVAILABLE};
+
+pub(crate) const HELP: &str = "\
+`nbdctl init` and `nbdctl invite` print the token. The command can be repeated: on a machine that is
+set up, it only starts the services.
+
+Examples:
+  nbdctl join cb1-...
+  nbdctl join cb1-... --zone rack2 --data-dir /srv/cinderblock
+  nbdctl join - < token.txt";
+
+/// Far more than a token with five of the longest host names.
+const TOKEN_BYTES_MAX: u64 = 64 << 10;
+
+/// Flags of `nbdctl join`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The token of an invitation. `-` reads it from standard input, which hides it from `ps`.
+    #[arg(required = true)]
+    token: Vec<String>,
+
+    /// Keep all files in this directory. Needs neither root nor systemd. A machine then runs in the
+    /// foreground.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    machine: MachineFlags,
+}
+
+/// One run of the command.
+struct Joining {
+    token: JoinToken,
+    /// See [`Progress::invitation`].
+    invitation: String,
+    cluster_id: String,
+    layout: Layout,
+    /// Where the keys go.
+    tls: PathBuf,
+    /// The directories that did not exist before this run, innermost first.
+    new_directories: Vec<PathBuf>,
+    earlier: Option<Progress>,
+}
+
+pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+    let text = token_text(&args.token)?;
+    let token = text.parse::<JoinToken>().map_err(|error| bad_token(error.to_string()))?;
+    let cluster_id = ClusterId::from_bytes(&token.cluster_id)
+        .ok_or_else(|| bad_token("the token names no cluster".to_owned()))?
+        .to_string();
+    let is_machine = token.kind == InvitationKind::Machine;
+    if !is_machine && args.machine != MachineFlags::default() {
+        return Err(Failure::usage("this token is for a client, which takes only --dir")
+            .hint("remove the other flags, or get a token with `nbdctl invite machine`"));
+    }
+    let dir = args.dir.as_deref();
+    let layout = if is_machine { Layout::of_machine(dir) } else { Layout::of_client(dir) }?;
+    let earlier = Progress::load(&layout)?;
+    if let Some(earlier) = &earlier {
+        check_earlier(&layout, earlier, &cluster_id, is_machine)?;
+    }
+    let tls = if is_machine { layout.tls() } else { layout.client_tls() };
+    let new_directories =
+        tls.ancestors().take_while(|it| !it.exists()).map(Path::to_owned).collect();
+    let invitation = format!("{:016x}", xxh3_64(text.as_bytes()));
+    let joining = Joining { token, invitation, cluster_id, layout, tls, new_directories, earlier };
+    if is_machine { joining.add_machine(&args.machine) } else { joining.add_client() }
+}
+
+impl Joining {
+    fn add_machine(&self, flags: &MachineFlags) -> Result<(), Failure> {
+        let layout = &self.layout;
+        let known = self.earlier.as_ref().and_then(|earlier| earlier.machine.as_ref());
+        let machine = flags.resolve(layout, known, &self.token.addresses)?;
+        let is_configured = self.earlier.as_ref().is_some_and(|it| it.stage >= Stage::Configured);
+        if !is_configured || self.certified_by_token().is_none() {
+            machine.check_data(Some(&self.cluster_id))?;
+        }
+        // The services of a known machine may have the ports themselves.
+        if known.is_none() {
+            machine.check_ports()?;
+        }
+
+        let _lock = Progress::lock(layout, self.earlier.as_ref())?;
+        let mut progress = self.certify(Some(&machine))?;
+        if progress.stage >= Stage::Configured {
+            return services::start_again(layout, &machine, &progress);
+        }
+        if let Some(certified) = progress.machine.replace(machine.clone()) {
+            machine.check_certified_as(&certified)?;
+        }
+        if layout.uses_systemd() && known.is_some() {
+            systemd::systemctl(&["stop"], &systemd::units(&machine))?;
+        }
+        first_start::register(layout, &machine, &progress)?;
+        settings::write_services(layout, &machine, &progress)?;
+        progress.save(layout, Stage::Configured)?;
+        services::start(layout, &machine, &progress)
+    }
+
+    fn add_client(&self) -> Result<(), Failure> {
+        let layout = &self.layout;
+        let _lock = Progress::lock(layout, self.earlier.as_ref())?;
+        let mut progress = self.certify(None)?;
+        let is_new = progress.stage < Stage::Finished;
+        if layout.uses_systemd() {
+            let units = ["nbd-attach".to_owned()];
+            if is_new {
+                // Only a new sandbox lets the service write into the new directory.
+                systemd::systemctl(&["try-restart"], &units)?;
+            }
+            systemd::enable(&units)?;
+        }
+        if is_new {
+            progress.save(layout, Stage::Finished)?;
+        }
+        print_out(&summary::of_client(layout, self.token.kind, &progress));
+        Ok(())
+    }
+
+    fn certified(&self) -> Option<&Progress> {
+        self.earlier.as_ref().filter(|earlier| earlier.stage >= Stage::Certified)
+    }
+
+    fn certified_by_token(&self) -> Option<&Progress> {
+        self.certified().filter(|earlier| earlier.invitation.as_ref() == Some(&self.invitation))
+    }
+
+    /// Gets certificates, or keeps those of an earlier run.
+    fn certify(&self, machine: Option<&Machine>) -> Result<Progress, Failure> {
+        let progress =
+            self.certified_by_token().cloned().map_or_else(|| self.apply(machine), Ok)?;
+        if progress.stage == Stage::Certified {
+            Applicant::finish(&self.tls)?;
+        }
+        Ok(progress)
+    }
+
+    /// The keys are on disk before the request, so a repeat costs no further use of the invitation.
+    fn apply(&self, machine: Option<&Machine>) -> Result<Progress, Failure> {
+        self.layout.create_tls(&self.tls)?;
+        let applicant = Applicant::open(&self.tls, self.token.kind)?;
+        let application = machine.map(Machine::application);
+        let enrolled = match enrol(&self.token, applicant.requests(), application.clone()) {
+            Ok(enrolled) => enrolled,
+            Err(error) => return self.refused(error),
+        };
+        let mut progress = self.progress(&enrolled, machine);
+        progress.save(&self.layout, Stage::Claimed)?;
+        applicant.install(&enrolled, application.as_ref())?;
+        settings::write_access(&self.layout, machine, Some(&enrolled))?;
+        progress.save(&self.layout, Stage::Certified)?;
+        Ok(progress)
+    }
+
+    fn progress(&self, enrolled: &Enrolled, machine: Option<&Machine>) -> Progress {
+        let own = machine.map(Machine::node_addresses).unwrap_or_default();
+        let nodes = enrolled.machine.iter().flat_map(|grant| &grant.nodes);
+        Progress {
+            stage: Stage::Claimed,
+            cluster: enrolled.cluster.clone(),
+            cluster_id: Some(self.cluster_id.clone()),
+            invitation: Some(self.invitation.clone()),
+            name: enrolled.name.clone(),
+            nodes: nodes.filter(|address| !own.contains(address)).cloned().collect(),
+            machine: machine.cloned(),
+        }
+    }
+
+    fn refused(&self, error: EnrolError) -> Result<Progress, Failure> {
+        let failure = match error {
+            EnrolError::Denied(why) => Failure::new(NOT_ALLOWED, why),
+            EnrolError::Conflict(why) => Failure::new(CONFLICT, why),
+            EnrolError::Unavailable(why) => Failure::new(UNAVAILABLE, why),
+            EnrolError::Invalid(why) => Failure::usage(why),
+        };
+        // The cluster may have recorded the keys of an earlier run, or of one without an answer.
+        if failure.code() != UNAVAILABLE && !self.new_directories.is_empty() {
+            Applicant::finish(&self.tls)?;
+            // A directory stays if another program has put a file into it.
+            let _ = self.new_directories.iter().try_for_each(fs::remove_dir);
+        }
+        let Some(earlier) = self.certified() else { return Err(failure) };
+        let name = &earlier.name;
+        print_err(&format!(
+            "warning: {name} has joined before, and keeps its certificates: {failure}"
+        ));
+        Ok(earlier.clone())
+    }
+}
+
+fn check_earlier(
+    layout: &Layout,
+    earlier: &Progress,
+    cluster_id: &str,
+    is_machine: bool,
+) -> Result<(), Failure> {
+    let path = Progress::path(layout);
+    if earlier.cluster_id.as_deref() != Some(cluster_id) {
+        return Err(layout::other_cluster(&path));
+    }
+    let (role, hint) = match (earlier.machine.is_some(), is_machine) {
+        (true, false) => ("a machine", "add --dir DIR to keep a client beside it".to_owned()),
+        (false, true) => {
+            let files = [path, layout.nbdctl_file(), layout.client_tls()];
+            let files = files.map(|file| file.display().to_string()).join(", ");
+            ("a client", format!("move these away, and repeat the command: {files}"))
+        }
+        _ => return Ok(()),
+    };
+    let message = format!("{} is already {role} of cluster {}", earlier.name, earlier.cluster);
+    Err(Failure::new(CONFLICT, message).hint(hint))
+}
+
+/// The token without white space. A shell splits a token that a mail program has wrapped.
+fn token_text(words: &[String]) -> Result<String, Failure> {
+    let mut text = words.concat();
+    if text == "-" {
+        text = io::read_to_string(io::stdin().take(TOKEN_BYTES_MAX))
+            .map_err(|error| bad_token(format!("cannot read the token: {error}")))?;
+    }
+    Ok(text.split_whitespace().collect())
+}
+
+fn bad_token(problem: String) -> Failure {
+    Failure::usage(problem).hint("copy the whole token, or get a new one with `nbdctl invite`")
+}

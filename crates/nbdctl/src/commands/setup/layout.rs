@@ -1,0 +1,121 @@
+//! Where the files of a machine or client are.
+
+use std::env;
+use std::fs::{File, TryLockError};
+use std::os::unix::fs::chown;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+
+use super::files::{self, Account};
+use super::systemd;
+use crate::api::user_file;
+use crate::failure::{CONFLICT, Failure};
+
+/// Root's TLS directory on a client, below that of the machine.
+pub(super) const CLIENT: &str = "client";
+
+/// All paths are absolute.
+#[derive(Debug, Clone)]
+pub(super) struct Layout {
+    /// Has the settings.
+    pub(super) config: PathBuf,
+    /// Has the certificates, and by default the data.
+    pub(super) state: PathBuf,
+    /// Set if systemd runs the services.
+    pub(super) account: Option<Account>,
+}
+
+impl Layout {
+    pub(super) fn of_machine(dir: Option<&Path>) -> Result<Self, Failure> {
+        if let Some(dir) = dir {
+            let dir = plain_path(dir)?;
+            return Ok(Self { config: dir.clone(), state: dir, account: None });
+        }
+        let account = Some(systemd::account()?);
+        Ok(Self {
+            config: "/etc/cinderblock".into(),
+            state: "/var/lib/cinderblock".into(),
+            account,
+        })
+    }
+
+    /// A user other than root keeps the files beside the own `nbdctl.toml`.
+    pub(super) fn of_client(dir: Option<&Path>) -> Result<Self, Failure> {
+        let own = user_file(&|name| env::var(name).ok().filter(|value| !value.is_empty()));
+        let own = own.filter(|_| !rustix::process::geteuid().is_root());
+        Self::of_machine(dir.or_else(|| own.as_deref()?.parent()))
+    }
+
+    pub(super) const fn uses_systemd(&self) -> bool {
+        self.account.is_some()
+    }
+
+    pub(super) fn tls(&self) -> PathBuf {
+        self.state.join("tls")
+    }
+
+    pub(super) fn client_tls(&self) -> PathBuf {
+        if self.uses_systemd() { self.tls().join(CLIENT) } else { self.tls() }
+    }
+
+    pub(super) fn nbdctl_file(&self) -> PathBuf {
+        self.config.join("nbdctl.toml")
+    }
+
+    pub(super) fn env_file(&self, name: &str) -> PathBuf {
+        self.config.join(format!("{name}.env"))
+    }
+
+    /// Creates the directory of the settings, and keeps other runs out until the file is closed.
+    pub(super) fn lock(&self) -> Result<File, Failure> {
+        files::create_directory(&self.config, 0o700)?;
+        let path = self.config.display();
+        let directory = File::open(&self.config).with_context(|| format!("cannot open {path}"))?;
+        match directory.try_lock() {
+            Ok(()) => Ok(directory),
+            Err(TryLockError::WouldBlock) => {
+                let message = format!("another `nbdctl init` or `nbdctl join` runs in {path}");
+                Err(Failure::new(CONFLICT, message).hint("stop it, and repeat this command"))
+            }
+            Err(TryLockError::Error(error)) => {
+                Err(anyhow::Error::new(error).context(format!("cannot lock {path}")).into())
+            }
+        }
+    }
+
+    /// Creates a directory for certificates. The CA gives its owner to all files in it.
+    pub(super) fn create_tls(&self, path: &Path) -> anyhow::Result<()> {
+        files::create_directory(path, 0o700)?;
+        let Some(Account { user, group }) = self.account else { return Ok(()) };
+        chown(path, Some(user), Some(group))
+            .with_context(|| format!("cannot set the owner of {}", path.display()))
+    }
+
+    /// Fails if a setup with files has been here.
+    pub(super) fn refuse_other_setup(&self) -> Result<(), Failure> {
+        let settings =
+            [self.config.join("cluster.toml"), self.env_file("join"), self.nbdctl_file()];
+        let holders = [nbd_ca::BALANCER, nbd_ca::CONTROL, nbd_ca::ROOT, CLIENT, ""];
+        let certificates = holders.map(|name| self.tls().join(name).join(nbd_tls::files::CA_CERT));
+        let mut paths = settings.into_iter().chain(certificates).chain([self.tls().join("ca")]);
+        paths.find(|path| path.exists()).map_or(Ok(()), |path| Err(other_cluster(&path)))
+    }
+}
+
+pub(super) fn other_cluster(path: &Path) -> Failure {
+    let message =
+        format!("{} belongs to another cluster, or to a setup with files", path.display());
+    Failure::new(CONFLICT, message)
+        .hint("move the files of that setup away, or choose another place with --dir or --data-dir")
+}
+
+/// Makes a path absolute, and refuses the characters that units and their variables interpret.
+pub(super) fn plain_path(path: &Path) -> Result<PathBuf, Failure> {
+    let is_special = |c: char| c.is_control() || "\"'\\%".contains(c);
+    let is_plain = |path: &PathBuf| path.to_str().is_some_and(|text| !text.contains(is_special));
+    std::path::absolute(path).ok().filter(is_plain).ok_or_else(|| {
+        Failure::usage(format!("cannot use the path {path:?}"))
+            .hint("choose a path without quotes, backslashes and percent signs")
+    })
+}

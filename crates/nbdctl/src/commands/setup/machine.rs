@@ -1,0 +1,313 @@
+//! The name, addresses and data directory of a machine: their flags, defaults and checks.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use nbd_api::enrolment::NewMachine;
+use nbd_log::io::FileDisk;
+use nbd_model::{NodeName, Zone};
+use nbd_service::HostPort;
+use nbd_store::Identity;
+use serde::{Deserialize, Serialize};
+
+use super::address::{self, with_port};
+use super::layout::{self, Layout};
+use crate::commands::up::check_ports;
+use crate::data_dir::stored_map;
+use crate::failure::{CONFLICT, Failure};
+
+/// A node's name is also that of two directories and of a file, which lie beside these.
+const RESERVED_NAMES: [&str; 16] = [
+    "attach", "backup", "balance", "balancer", "ca", "client", "control", "docker", "join", "lb",
+    "mirror", "replica", "root", "state", "tls", "volumes",
+];
+
+/// The flags that `init` and `join` have for a machine.
+#[derive(Debug, Default, PartialEq, Eq, clap::Args)]
+#[command(next_help_heading = "Options of a machine")]
+pub(super) struct MachineFlags {
+    /// The name of this machine in the cluster. Default: the host name.
+    #[arg(long, value_name = "NAME")]
+    node: Option<NodeName>,
+
+    /// The IP address or host name at which others reach this machine. All ports listen on such an
+    /// IP address alone. Default: the address that leads to the cluster, or to the default route.
+    #[arg(long, value_name = "HOST")]
+    advertise: Option<String>,
+
+    /// A further name or address for the certificates, such as a floating address. Can be repeated.
+    #[arg(long = "host", value_name = "HOST")]
+    hosts: Vec<String>,
+
+    /// The rack or room of this machine. Copies go to different zones. Default: a zone of its own.
+    #[arg(long, value_name = "NAME")]
+    zone: Option<Zone>,
+
+    /// Where the node keeps its data. Default: NAME in /var/lib/cinderblock, or in --dir.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+
+    /// The port of the load balancer, to which clients attach, or IP:PORT. Default: 10809.
+    #[arg(long, value_name = "PORT", value_parser = Listener::parse)]
+    nbd: Option<Listener>,
+
+    /// The port of the load balancer for health and metrics, or IP:PORT. Default: 8080.
+    #[arg(long, value_name = "PORT", value_parser = Listener::parse)]
+    http: Option<Listener>,
+
+    /// The port of the control API and the console, or IP:PORT. Default: 8090.
+    #[arg(long, value_name = "PORT", value_parser = Listener::parse)]
+    api: Option<Listener>,
+
+    /// The NBD port of the node. Default: 11001.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    nbd_port: Option<u16>,
+
+    /// The port of the node for other processes of the cluster. Default: 11002.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    grpc_port: Option<u16>,
+
+    /// The port of the node for health and metrics. Default: 11003.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    http_port: Option<u16>,
+}
+
+/// The settings of a machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Machine {
+    pub(super) name: String,
+    /// Where others reach the machine. Has no brackets.
+    pub(super) host: String,
+    /// Whether `host` comes from `--advertise`.
+    is_advertised: bool,
+    further_hosts: Vec<String>,
+    pub(super) zone: Option<String>,
+    pub(super) data_dir: PathBuf,
+    /// For NBD, gRPC and HTTP.
+    pub(super) node_ports: [u16; 3],
+    pub(super) nbd: Listener,
+    pub(super) http: Listener,
+    pub(super) api: Listener,
+}
+
+/// A port of the load balancer or of the control API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Listener {
+    /// Replaces the address of the machine.
+    ip: Option<IpAddr>,
+    port: u16,
+}
+
+impl Listener {
+    const fn at(port: u16) -> Self {
+        Self { ip: None, port }
+    }
+
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        let listener = match text.parse::<std::net::SocketAddr>() {
+            Ok(address) => Some(Self { ip: Some(address.ip()), port: address.port() }),
+            Err(_) => text.parse().ok().map(Self::at),
+        };
+        listener.filter(|it| it.port != 0).ok_or("expected a port from 1 to 65535, or IP:PORT")
+    }
+
+    fn own_host(self) -> Option<String> {
+        self.ip.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string())
+    }
+}
+
+impl MachineFlags {
+    /// Applies the flags to the settings of an `earlier` run, or else to the defaults. `contacts`
+    /// are addresses of the cluster.
+    pub(super) fn resolve(
+        &self,
+        layout: &Layout,
+        earlier: Option<&Machine>,
+        contacts: &[String],
+    ) -> Result<Machine, Failure> {
+        let mut machine = earlier.cloned().map_or_else(|| self.defaults(layout, contacts), Ok)?;
+        if self.node.as_ref().is_some_and(|node| node.as_str() != machine.name) {
+            let message = format!("this machine already has the name {}", machine.name);
+            return Err(Failure::new(CONFLICT, message).hint("repeat the command without --node"));
+        }
+        if let Some(host) = &self.advertise {
+            (machine.host, machine.is_advertised) = (canonical(host)?, true);
+        }
+        if !self.hosts.is_empty() {
+            machine.further_hosts =
+                self.hosts.iter().map(|host| canonical(host)).collect::<Result<_, _>>()?;
+        }
+        if let Some(zone) = &self.zone {
+            machine.zone = Some(zone.to_string());
+        }
+        if let Some(data_dir) = &self.data_dir {
+            machine.data_dir = layout::plain_path(data_dir)?;
+        }
+        let ports = [self.nbd_port, self.grpc_port, self.http_port];
+        for (port, flag) in machine.node_ports.iter_mut().zip(ports) {
+            *port = flag.unwrap_or(*port);
+        }
+        machine.nbd = self.nbd.unwrap_or(machine.nbd);
+        machine.http = self.http.unwrap_or(machine.http);
+        machine.api = self.api.unwrap_or(machine.api);
+        if earlier != Some(&machine) {
+            machine.check_input(layout, contacts)?;
+        }
+        Ok(machine)
+    }
+
+    fn defaults(&self, layout: &Layout, contacts: &[String]) -> Result<Machine, Failure> {
+        let name = match &self.node {
+            Some(node) => node.to_string(),
+            None => rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        };
+        Ok(Machine {
+            data_dir: layout.state.join(&name),
+            name,
+            host: self.advertise.clone().map_or_else(|| address::choose(contacts), Ok)?,
+            is_advertised: false,
+            further_hosts: Vec::new(),
+            zone: None,
+            node_ports: [11001, 11002, 11003],
+            nbd: Listener::at(10809),
+            http: Listener::at(8080),
+            api: Listener::at(8090),
+        })
+    }
+}
+
+impl Machine {
+    pub(super) fn node(&self) -> Result<NodeName, Failure> {
+        self.name.parse::<NodeName>().map_err(|error| bad_name(error.to_string()))
+    }
+
+    /// The node's addresses for NBD, gRPC and HTTP.
+    pub(super) fn node_addresses(&self) -> [String; 3] {
+        self.node_ports.map(|port| with_port(&self.host, port))
+    }
+
+    /// Where others reach `listener`.
+    pub(super) fn address(&self, listener: Listener) -> String {
+        with_port(listener.own_host().as_deref().unwrap_or(&self.host), listener.port)
+    }
+
+    pub(super) fn listen_address(&self, listener: Listener) -> String {
+        let address = self.address(listener);
+        match listener.ip {
+            Some(ip) => with_port(&ip.to_string(), listener.port),
+            None if self.is_advertised => {
+                address.parse::<HostPort>().map_or(address, |it| it.to_listen().to_string())
+            }
+            None => HostPort::any(listener.port).to_string(),
+        }
+    }
+
+    /// What the CA learns of this machine.
+    pub(super) fn application(&self) -> NewMachine {
+        let mut hosts = vec![self.host.clone()];
+        let listeners = [self.nbd, self.http, self.api].into_iter().filter_map(Listener::own_host);
+        for host in listeners.chain(self.further_hosts.iter().cloned()) {
+            if !hosts.contains(&host) {
+                hosts.push(host);
+            }
+        }
+        NewMachine {
+            name: self.name.clone(),
+            hosts,
+            nbd: self.address(self.nbd),
+            api: self.address(self.api),
+            level_max: nbd_service::format_level_max().get(),
+        }
+    }
+
+    fn check_input(&self, layout: &Layout, contacts: &[String]) -> Result<(), Failure> {
+        let name = self.node()?.as_str().to_ascii_lowercase();
+        let is_file = [".env", ".toml", ".new"].into_iter().any(|ending| name.ends_with(ending));
+        if is_file || RESERVED_NAMES.contains(&name.as_str()) {
+            return Err(bad_name(format!("the files of a machine already use the name {name}")));
+        }
+        address::check(&self.host, contacts)?;
+        nbd_ca::check_machine(&self.application()).map_err(|error| bad_name(error.to_string()))?;
+        let (data, tls) = (&self.data_dir, layout.tls());
+        if tls.starts_with(data) || data.starts_with(&tls) || layout.config.starts_with(data) {
+            let own = layout.state.join(&self.name);
+            return Err(Failure::usage("the data needs a directory of its own")
+                .hint(format!("use --data-dir {}", own.display())));
+        }
+        if let Some(closed) = layout.account.and_then(|account| account.barrier(data)) {
+            let closed = closed.display();
+            return Err(Failure::usage(format!("the user of the services cannot enter {closed}"))
+                .hint(format!("choose another --data-dir, or run `chmod o+x {closed}`")));
+        }
+        Ok(())
+    }
+
+    /// Fails if the flags change what an unfinished run has told the CA.
+    pub(super) fn check_certified_as(&self, earlier: &Self) -> Result<(), Failure> {
+        if self.application() == earlier.application() {
+            return Ok(());
+        }
+        let message = "an earlier run has fixed --advertise, --host, --nbd and --api";
+        Err(Failure::new(CONFLICT, message).hint(format!(
+            "leave these flags out, or join with the token of `nbdctl invite machine {} --replace`",
+            self.name
+        )))
+    }
+
+    pub(super) fn check_ports(&self) -> Result<(), Failure> {
+        let flags = ["--nbd", "--http", "--api", "--nbd-port", "--grpc-port", "--http-port"];
+        let front = [self.nbd, self.http, self.api].map(|listener| self.listen_address(listener));
+        let mut wanted = Vec::new();
+        for (flag, address) in flags.into_iter().zip(front.into_iter().chain(self.node_addresses()))
+        {
+            let address = address.parse::<HostPort>().context("invalid address")?.to_listen();
+            // The services fall back to IPv4 on a machine without IPv6.
+            let address = address.to_string().replace("[::]", "0.0.0.0");
+            wanted.push((flag.to_owned(), address.parse::<HostPort>().context("invalid address")?));
+        }
+        check_ports(&wanted).map_err(|error| {
+            Failure::with_code(CONFLICT, &error)
+                .hint("stop the program that has the port, or give that flag another port")
+        })
+    }
+
+    /// Fails unless the data directory is empty, or belongs to this node of the cluster `id`.
+    pub(super) fn check_data(&self, id: Option<&str>) -> Result<(), Failure> {
+        let path = &self.data_dir;
+        if !path.exists() {
+            return Ok(());
+        }
+        let peek = || -> anyhow::Result<_> { Ok(Identity::peek(&FileDisk::open(path)?)?) };
+        let identity = peek().map_err(|error| {
+            let error = error.context(format!("cannot use the data directory {}", path.display()));
+            Failure::with_code(CONFLICT, &error).hint("give --data-dir an empty directory")
+        })?;
+        let Some(identity) = identity else { return Ok(()) };
+        let stored_id = stored_map(path).and_then(|map| map.cluster);
+        if id.is_none_or(|id| stored_id.is_some_and(|stored| stored.to_string() != id)) {
+            return Err(layout::other_cluster(path));
+        }
+        let node = identity.node;
+        if node.as_str() != self.name {
+            let message = format!("{} has the data of node {node}", path.display());
+            return Err(Failure::new(CONFLICT, message)
+                .hint(format!("use --node {node}, or another --data-dir")));
+        }
+        if stored_map(path)
+            .is_some_and(|map| map.removed.iter().any(|it| it.1 == identity.directory))
+        {
+            let message = format!("{} has the data of a removed node", path.display());
+            return Err(Failure::new(CONFLICT, message).hint("give --data-dir an empty directory"));
+        }
+        Ok(())
+    }
+}
+
+fn canonical(host: &str) -> Result<String, Failure> {
+    nbd_ca::canonical_host(host).map_err(|error| Failure::usage(error.to_string()))
+}
+
+fn bad_name(problem: String) -> Failure {
+    Failure::usage(problem).hint("choose another name with --node")
+}

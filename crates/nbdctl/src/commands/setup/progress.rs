@@ -1,0 +1,83 @@
+//! `setup.toml`: what this machine has joined, and how far the setup has come. It has no secret.
+
+use std::fs::File;
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+
+use super::layout::Layout;
+use super::machine::Machine;
+use super::{files, settings};
+use crate::failure::{CONFLICT, Failure};
+
+const HEADER: &str = "# `nbdctl init` and `nbdctl join` record their work here. Do not edit.\n";
+
+/// The last finished step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Stage {
+    /// The files around this one belong to the cluster.
+    Claimed,
+    /// The certificates and `nbdctl.toml` exist, so the invitation is no longer needed.
+    Certified,
+    /// The node has its data directory. From now on, an empty one means a missing disk.
+    Configured,
+    /// The user has seen the summary.
+    Finished,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    pub(super) stage: Stage,
+    pub(super) cluster: String,
+    /// `None` until `init` has formed the cluster.
+    pub(super) cluster_id: Option<String>,
+    /// A short hash that recognizes the used token. `None` after `init`.
+    pub(super) invitation: Option<String>,
+    /// Of the machine or client.
+    pub(super) name: String,
+    /// The gRPC addresses of the other nodes at the time of the join.
+    pub(super) nodes: Vec<String>,
+    /// `None` for a client.
+    pub(super) machine: Option<Machine>,
+}
+
+impl Progress {
+    pub(super) fn path(layout: &Layout) -> PathBuf {
+        layout.config.join("setup.toml")
+    }
+
+    /// Returns `None` for a new machine. Fails if it has the files of another kind of setup.
+    pub(super) fn load(layout: &Layout) -> Result<Option<Self>, Failure> {
+        let path = Self::path(layout);
+        let Some(text) = files::read(&path)? else {
+            return layout.refuse_other_setup().map(|()| None);
+        };
+        let mut progress: Self =
+            toml::from_str(&text).with_context(|| format!("{} is damaged", path.display()))?;
+        // The operator may have moved the data since.
+        if progress.stage >= Stage::Configured
+            && let Some(machine) = &mut progress.machine
+            && let Some(data_dir) = settings::data_dir(layout, &machine.name)?
+        {
+            machine.data_dir = data_dir;
+        }
+        Ok(Some(progress))
+    }
+
+    /// Takes the lock. It may create a directory, so the checks come first, and `seen` may be old.
+    pub(super) fn lock(layout: &Layout, seen: Option<&Self>) -> Result<File, Failure> {
+        let lock = layout.lock()?;
+        if Self::load(layout)?.as_ref() != seen {
+            let failure = Failure::new(CONFLICT, "another command has just set up this machine");
+            return Err(failure.hint("repeat this command"));
+        }
+        Ok(lock)
+    }
+
+    pub(super) fn save(&mut self, layout: &Layout, stage: Stage) -> anyhow::Result<()> {
+        self.stage = stage;
+        files::write(&Self::path(layout), &format!("{HEADER}{}", toml::to_string(&*self)?), 0o640)
+    }
+}

@@ -1,0 +1,118 @@
+//! Starts the services of a machine, and prints the summary once they serve.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use nbd_replica::MissingDisk;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::layout::Layout;
+use super::machine::Machine;
+use super::progress::{Progress, Stage};
+use super::{settings, summary, systemd};
+use crate::commands::up::machine::MachineService;
+use crate::commands::up::{self, is_ready, print_err, print_out};
+use crate::failure::{Failure, UNAVAILABLE};
+
+/// How long the command waits for the units. They keep trying after that.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A node may copy data for hours before it is ready. After this time, it only needs to run.
+const CATCH_UP_GRACE: Duration = Duration::from_secs(10);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Starts a machine that is set up. `wanted` has the flags of this run, which change nothing.
+pub(super) fn start_again(
+    layout: &Layout,
+    wanted: &Machine,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let machine = progress.machine.as_ref().unwrap_or(wanted);
+    if machine != wanted {
+        print_err(&format!(
+            "warning: this machine keeps its settings. To change them, join with the token of \
+             `nbdctl invite machine {} --replace`.",
+            machine.name
+        ));
+    }
+    start(layout, machine, progress)
+}
+
+/// With systemd, returns once the machine serves. Otherwise runs until a signal arrives.
+pub(super) fn start(
+    layout: &Layout,
+    machine: &Machine,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let [_, _, node_http] = machine.node_addresses();
+    let service = |program: &'static str, files: &[&str], http: String| {
+        settings::variables(layout, files).map(|variables| MachineService {
+            program,
+            variables,
+            http,
+        })
+    };
+    let services = [
+        service("nbd-lb", &["lb"], machine.address(machine.http))?,
+        service("nbd-control", &["control"], machine.address(machine.api))?,
+        service("nbd-replica", &["replica", &machine.name], node_http)?,
+    ];
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.context("start the runtime")?;
+    let result = runtime.block_on(async {
+        if layout.uses_systemd() {
+            start_units(machine, &services).await?;
+            return finish(layout, machine, progress).await;
+        }
+        machine.check_ports()?;
+        let welcome = async {
+            serving(&services).await;
+            finish(layout, machine, progress).await?;
+            print_out("Press Ctrl-C to stop this machine. The same command starts it again.\n");
+            Ok(())
+        };
+        up::machine::run(&services, welcome).await
+    });
+    // A request for the summary must not delay Ctrl-C.
+    runtime.shutdown_background();
+    result
+}
+
+async fn start_units(machine: &Machine, services: &[MachineService; 3]) -> Result<(), Failure> {
+    let units = systemd::units(machine);
+    let enabled = systemd::enable(&units);
+    if let Some(missing) = MissingDisk::detect(&machine.data_dir, Some(&machine.node()?)) {
+        return Err(Failure::new(UNAVAILABLE, missing.to_string()));
+    }
+    enabled?;
+    timeout(START_TIMEOUT, serving(services)).await.map_err(|_| {
+        Failure::new(UNAVAILABLE, "the services are enabled, but do not serve yet")
+            .hint(format!("see why with `journalctl -u {}`", units.join(" -u ")))
+    })
+}
+
+async fn serving([balancer, control, node]: &[MachineService; 3]) {
+    let began = Instant::now();
+    loop {
+        let has_node = is_ready(&node.http).await
+            || (began.elapsed() >= CATCH_UP_GRACE && TcpStream::connect(&node.http).await.is_ok());
+        if has_node && is_ready(&balancer.http).await && is_ready(&control.http).await {
+            return;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn finish(layout: &Layout, machine: &Machine, progress: &Progress) -> Result<(), Failure> {
+    let (layout, machine, mut progress) = (layout.clone(), machine.clone(), progress.clone());
+    let task = tokio::task::spawn_blocking(move || -> Result<(), Failure> {
+        print_out(&summary::of_machine(&layout, &machine, &progress)?);
+        if progress.stage < Stage::Finished {
+            progress.save(&layout, Stage::Finished)?;
+        }
+        Ok(())
+    });
+    task.await.context("print the summary")?
+}

@@ -1,0 +1,121 @@
+//! The settings of the services and of `nbdctl`, as an operator would write them.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use nbd_api::enrolment::Enrolled;
+use nbd_api_client::TLS_ENV;
+
+use super::layout::Layout;
+use super::machine::Machine;
+use super::progress::Progress;
+use super::{env_file, files, systemd};
+
+const DATA_DIR: &str = "NBD_DATA_DIR";
+
+/// Writes the variables of the three services. `join.env` is last, because it lets the units start.
+pub(super) fn write_services(
+    layout: &Layout,
+    machine: &Machine,
+    progress: &Progress,
+) -> Result<()> {
+    let tls = |holder: &str| ("NBD_TLS", text(&layout.tls().join(holder)));
+    let [nbd_port, grpc_port, http_port] = machine.node_ports.map(|port| port.to_string());
+    let mut node = vec![
+        ("NBD_NODE", machine.name.clone()),
+        (DATA_DIR, text(&machine.data_dir)),
+        ("NBD_WAIT_FOR_DATA", "true".to_owned()),
+        ("NBD_ADVERTISE", machine.host.clone()),
+        ("NBD_NODE_NBD_PORT", nbd_port),
+        ("NBD_NODE_GRPC_PORT", grpc_port),
+        ("NBD_NODE_HTTP_PORT", http_port),
+        tls(&machine.name),
+    ];
+    node.extend(machine.zone.clone().map(|zone| ("NBD_ZONE", zone)));
+    let mut balancer = vec![
+        ("NBD_LB_NAME", machine.name.clone()),
+        ("NBD_LB_NBD", machine.listen_address(machine.nbd)),
+        ("NBD_LB_HTTP", machine.listen_address(machine.http)),
+        tls(nbd_ca::BALANCER),
+    ];
+    let mut control = vec![
+        ("NBD_CONTROL_HTTP", machine.listen_address(machine.api)),
+        ("NBD_CONTROL_CA", text(&layout.tls())),
+        tls(nbd_ca::CONTROL),
+    ];
+    if layout.uses_systemd() {
+        systemd::configure_machine(layout, machine)?;
+    } else {
+        let state = |service: &str| {
+            let path = layout.state.join("state").join(service);
+            files::create_directory(&path, 0o700).map(|()| text(&path))
+        };
+        control.push(("NBD_CONTROL_STATE_DIR", state("control")?));
+        balancer.push(("NBD_LB_STATE_DIR", state("lb")?));
+        // Ctrl-C must not wait for clients to leave.
+        balancer.push(("NBD_LB_DRAIN_DEADLINE", "0s".to_owned()));
+    }
+    let [_, grpc, _] = machine.node_addresses();
+    let join = vec![
+        ("NBD_JOIN", own_first(Some(grpc), &progress.nodes).join(",")),
+        ("NBD_CLUSTER", progress.cluster.clone()),
+        ("NBD_CLUSTER_ID", progress.cluster_id.clone().context("the cluster has no ID")?),
+        ("NBD_MACHINE", machine.name.clone()),
+    ];
+    let all =
+        [(machine.name.as_str(), node), ("lb", balancer), ("control", control), ("join", join)];
+    all.iter().try_for_each(|(name, variables)| env_file::update(&layout.env_file(name), variables))
+}
+
+/// Writes how `nbdctl` and the units of clients reach the cluster. `init` has no `enrolled`.
+pub(super) fn write_access(
+    layout: &Layout,
+    machine: Option<&Machine>,
+    enrolled: Option<&Enrolled>,
+) -> Result<()> {
+    let (api, nbd) = enrolled.map(|it| (it.api.as_slice(), it.nbd.as_slice())).unwrap_or_default();
+    let nbd = own_first(machine.map(|it| it.address(it.nbd)), nbd);
+    let api = own_first(machine.map(|it| it.address(it.api)), api);
+    let servers: Vec<_> = api.iter().map(|address| format!("https://{address}")).collect();
+    let tls = if machine.is_some() { layout.tls().join(nbd_ca::ROOT) } else { layout.client_tls() };
+    // The plugin takes the current addresses from the TLS directory.
+    let mut docker = vec![(TLS_ENV, text(&tls))];
+    docker.extend(enrolled.and_then(|it| it.project.clone()).map(|it| ("NBD_DOCKER_PROJECT", it)));
+    let mut table = toml::Table::new();
+    table.insert("server".to_owned(), servers.into());
+    table.insert("nbd".to_owned(), nbd.into());
+    table.insert("tls".to_owned(), text(&tls).into());
+    if let Some(token) = enrolled.and_then(|it| it.token.as_ref()) {
+        let path = layout.config.join("nbdctl.token");
+        // The units for backups and mirrors read it through their group.
+        let mode = if layout.uses_systemd() { 0o640 } else { 0o600 };
+        files::write(&path, &format!("{}\n", token.0), mode)?;
+        table.insert("token_file".to_owned(), text(&path).into());
+        docker.push(("NBDCTL_TOKEN_FILE", text(&path)));
+    }
+    if layout.uses_systemd() {
+        systemd::configure_clients(&docker)?;
+    }
+    files::write(&layout.nbdctl_file(), &toml::to_string(&table)?, 0o640)
+}
+
+/// The variables of `join.env` and of the files `names`. The last value of a variable counts.
+pub(super) fn variables(layout: &Layout, names: &[&str]) -> Result<Vec<(String, String)>> {
+    let lists = ["join"].iter().chain(names).map(|name| env_file::read(&layout.env_file(name)));
+    Ok(lists.collect::<Result<Vec<_>>>()?.concat())
+}
+
+/// The data directory with which the service of `node` starts.
+pub(super) fn data_dir(layout: &Layout, node: &str) -> Result<Option<PathBuf>> {
+    let found = variables(layout, &[node])?.into_iter().rfind(|(name, _)| name == DATA_DIR);
+    Ok(found.map(|(_, path)| path.into()))
+}
+
+fn own_first(own: Option<String>, all: &[String]) -> Vec<String> {
+    let others = all.iter().filter(|address| Some(*address) != own.as_ref());
+    own.iter().chain(others).cloned().collect()
+}
+
+fn text(path: &Path) -> String {
+    path.display().to_string()
+}

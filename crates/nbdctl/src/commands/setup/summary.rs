@@ -1,0 +1,112 @@
+//! What `init` and `join` print at their end.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use nbd_api::MemberRole;
+use nbd_api::enrolment::{CreateInvitation, InvitationKind};
+
+use super::first_start::REPLICAS;
+use super::layout::Layout;
+use super::machine::Machine;
+use super::progress::{Progress, Stage};
+use crate::api::{ApiFlags, Client, Settings, requests};
+use crate::failure::Failure;
+use crate::{human, shell};
+
+/// A new control API first puts the record of the CA into the map.
+const INVITATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Enough to copy an empty shard twice. With more data, the summary reports the state before that.
+const COPIES_TIMEOUT: Duration = Duration::from_secs(15);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) fn of_machine(
+    layout: &Layout,
+    machine: &Machine,
+    progress: &Progress,
+) -> Result<String, Failure> {
+    let client = Client::new(Settings::load(&ApiFlags::only_file(layout.nbdctl_file()))?);
+    let Machine { name, host, data_dir, .. } = machine;
+    let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
+    let is_on_root = device(data_dir) == device(Path::new("/"));
+    let place = format!(
+        "Cluster {} runs on {name} ({host}), with TLS. Its data is in {}{}.",
+        progress.cluster,
+        data_dir.display(),
+        if is_on_root { ", on the root file system" } else { "" }
+    );
+    let (api, nbdctl) = (machine.address(machine.api), nbdctl(layout));
+    let console =
+        format!("Console: https://{api}/console (log in with `{nbdctl} token create admin me`)");
+    let is_new = progress.stage < Stage::Finished;
+    if is_new && progress.invitation.is_none() {
+        let token = invite_machines(&client)?;
+        return Ok(format!(
+            "{place}\nIt keeps ONE copy until three machines have joined. Within 1 hour, run this \
+             on each:\n  nbdctl join {token}\n{console}\n"
+        ));
+    }
+    if is_new && progress.nodes.len() + 1 == usize::from(REPLICAS) {
+        wait_for_copies(&client);
+    }
+    let survives = match client.ask(&requests::health()).ok().and_then(|health| health.survives) {
+        Some(text) => human::one_line(&text),
+        None => format!("To see what the cluster survives, run `{nbdctl} health`."),
+    };
+    Ok(format!("{place}\n{console}\n{survives}\n"))
+}
+
+pub(super) fn of_client(layout: &Layout, kind: InvitationKind, progress: &Progress) -> String {
+    let Progress { cluster, name, .. } = progress;
+    let next = if kind == InvitationKind::Admin { "volume list" } else { "attach VOLUME" };
+    format!(
+        "Joined cluster {cluster} as {name}, with TLS. The settings are in {}.\nNext: {} {next}\n",
+        layout.nbdctl_file().display(),
+        nbdctl(layout)
+    )
+}
+
+/// The start of a command that uses the new settings.
+fn nbdctl(layout: &Layout) -> String {
+    let file = layout.nbdctl_file();
+    if Settings::load(&ApiFlags::default()).is_ok_and(|settings| settings.config == file) {
+        return "nbdctl".to_owned();
+    }
+    format!("nbdctl --config {}", shell::word(&file.display().to_string()))
+}
+
+fn invite_machines(client: &Client) -> Result<String, Failure> {
+    let request = requests::create_invitation(&CreateInvitation {
+        kind: InvitationKind::Machine,
+        name: None,
+        project: None,
+        seconds: None,
+        uses: None,
+        replace: false,
+    });
+    let began = Instant::now();
+    loop {
+        match client.ask(&request) {
+            Ok(invitation) => return Ok(invitation.token.0),
+            Err(_) if began.elapsed() < INVITATION_TIMEOUT => thread::sleep(POLL_INTERVAL),
+            Err(failure) => return Err(failure.hint("repeat this command to get the invitation")),
+        }
+    }
+}
+
+fn wait_for_copies(client: &Client) {
+    let lacks_copies = |shard: nbd_api::Shard| {
+        let voters = shard.members.iter().filter(|member| member.role != MemberRole::Learner);
+        voters.count() < usize::from(REPLICAS)
+    };
+    let began = Instant::now();
+    while began.elapsed() < COPIES_TIMEOUT
+        && client.ask(&requests::shard(0)).is_ok_and(lacks_copies)
+    {
+        thread::sleep(POLL_INTERVAL);
+    }
+}
