@@ -59,7 +59,7 @@ const TOOLS: [Tool; 22] = [
 const PYTHON: Tool = tool("python3", "python3-venv");
 
 /// The further programs of the long tier.
-const LONG: [Tool; 6] = [
+const LONG: [Tool; 7] = [
     PYTHON,
     // For the web console.
     tool("chromium", "chromium"),
@@ -68,6 +68,8 @@ const LONG: [Tool; 6] = [
     tool("systemd-analyze", "systemd"),
     // Runs the containers of the Helm chart.
     tool("bwrap", "bubblewrap"),
+    // Kills a command at a chosen write.
+    tool("strace", "strace"),
 ];
 
 /// The programs of the machines in the operations test, beyond those of a minimal Debian system.
