@@ -62,6 +62,8 @@ pub struct Scenario {
     sections: &'static [(&'static str, usize)],
     /// The programs that it needs beyond [`PROGRAMS`].
     programs: &'static [&'static str],
+    /// Creates the cluster, and starts the clients.
+    set_up: fn(&mut Site),
     steps: fn(&mut Site),
 }
 
@@ -77,12 +79,12 @@ impl Scenario {
         program.copied().or_else(missing_for_machines).map(str::to_owned)
     }
 
-    /// Runs the scenario with `program` as `nbdctl`. Returns what the clients have noticed, or
-    /// `None` after a failure. A failure prints its cause and the journals of the machines.
+    /// Runs the scenario with `program`, an `nbdctl` or a Debian package. Returns what the clients
+    /// have noticed, or `None` after a failure. A failure prints its cause and the journals.
     pub fn run(&self, program: &Path) -> Option<String> {
         let run = || {
             let mut site = Site::new(program);
-            site.set_up();
+            (self.set_up)(&mut site);
             (self.steps)(&mut site);
             site.finish(self.sections)
         };

@@ -13,7 +13,7 @@ pub(crate) struct Args {
     #[arg(value_name = "PROCEDURE")]
     #[arg(value_parser = PossibleValuesParser::new(SCENARIOS.iter().map(|one| one.name)))]
     procedures: Vec<String>,
-    /// Path of the `nbdctl` to test. Default: the build of `cargo xtask test`.
+    /// Path of the `nbdctl` or the `.deb` to test. Default: the build of `cargo xtask test`.
     #[arg(long)]
     program: Option<PathBuf>,
     /// Do not install missing test tools.

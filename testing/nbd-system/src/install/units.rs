@@ -30,7 +30,7 @@ pub(super) fn check_none_is_enabled(shell: &Shell<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a cluster as docs/DEPLOYMENT.md says, stores an image, and tries the other units.
+/// Starts a cluster as docs/FILES.md says, stores an image, and tries the other units.
 pub(super) fn start(shell: &Shell<'_>, prefix: &str) -> anyhow::Result<()> {
     let others = "nbd-{lb,lb-takeover,control,balance,attach,docker,backup,volume@vol1}";
     let findings =

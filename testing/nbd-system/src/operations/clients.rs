@@ -4,6 +4,7 @@
 //! scenario, unless the scenario has announced the disconnect.
 
 use nbd_testkit::load::{FinishedLoad, Load, LoadOptions};
+use nbd_testkit::nbd_tls::Tls;
 use nbd_testkit::{Target, name_in_shard};
 
 use super::machine::Machine;
@@ -19,6 +20,8 @@ const THREADS: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Clients {
+    /// The certificate of all clients, if the cluster requires one.
+    pub(super) tls: Option<Tls>,
     running: Vec<(Target, Load)>,
     finished: Vec<FinishedLoad>,
 }
@@ -28,10 +31,19 @@ impl Clients {
     pub(super) fn start(&mut self, machine: &Machine) {
         for (name, address) in BALANCERS {
             for shard in 0..SHARDS {
-                self.add(machine, Target::remote(name, address, NBD_PORT), shard);
+                self.add(machine, self.target(name, address), shard);
             }
         }
         self.make_progress();
+    }
+
+    /// The load balancer of the machine with this name and address.
+    pub(super) fn target(&self, name: &str, address: &'static str) -> Target {
+        let target = Target::remote(name, address, NBD_PORT);
+        match &self.tls {
+            Some(tls) => target.with_tls(tls.clone()),
+            None => target,
+        }
     }
 
     /// Starts clients of `target`, on a new volume in `shard`.
@@ -78,6 +90,11 @@ impl Clients {
         }
     }
 
+    /// Announces that each load balancer disconnects its clients once.
+    pub(super) fn expect_restarts(&self) {
+        self.running.iter().for_each(|(target, _)| target.expect_stop());
+    }
+
     /// Stops the clients, once they have all answers.
     pub(super) fn stop(&mut self) {
         self.make_progress();
@@ -91,7 +108,12 @@ impl Clients {
 
     /// Stops clients that wait for a cluster without a majority.
     pub(super) fn abandon(&mut self) {
-        for (_, load) in self.running.drain(..) {
+        self.abandon_at(|_| true);
+    }
+
+    /// Stops the clients of the load balancers that never return.
+    pub(super) fn abandon_at(&mut self, is_lost: impl Fn(&str) -> bool) {
+        for (_, load) in self.running.extract_if(.., |(target, _)| is_lost(target.name())) {
             let load = load.abandon().unwrap_or_else(|why| panic!("a client has failed: {why}"));
             self.finished.push(load);
         }
@@ -99,7 +121,7 @@ impl Clients {
 
     /// Checks that the volumes at `address` hold every acknowledged write of the stopped clients.
     pub(super) fn verify(&mut self, address: &'static str) {
-        let target = Target::remote(address, address, NBD_PORT);
+        let target = self.target(address, address);
         for load in &mut self.finished {
             load.verify(&target).unwrap_or_else(|why| panic!("{why}"));
             load.check_history().unwrap_or_else(|why| panic!("{why}"));

@@ -12,8 +12,7 @@ use super::{PATH, package, wait_until};
 const COMMAND_MAX: &str = "120";
 
 /// What the installation of the package does. Small log segments spare the disk of the host.
-const INSTALL: &str = "systemd-sysusers cinderblock.conf
-    systemd-tmpfiles --create cinderblock.conf
+const INSTALL: &str = "sh /usr/share/cinderblock/postinst configure
     echo NBD_LOG_SEGMENT_BYTES=4MiB > /etc/cinderblock/replica.env";
 
 /// Counts the boots in this process, to give control groups and links unique names.

@@ -3,12 +3,16 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
+use std::process::Command;
 
-const SERVICES: [&str; 3] = ["nbd-replica", "nbd-lb", "nbd-control"];
+const SERVICES: [&str; 4] = ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach"];
 
 /// The only units of the host that the machines have, if the host has them.
 const HOST_UNITS: [&str; 3] =
     ["systemd-journald.service", "systemd-journald.socket", "keepalived.service"];
+
+/// Where the machines find the package's installation script.
+const POSTINST: &str = "usr/share/cinderblock/postinst";
 
 /// Stands in for the operator at the keyboard. A scenario prepares the result of each edit.
 const EDITOR: &str =
@@ -16,17 +20,17 @@ const EDITOR: &str =
 
 /// Each machine sees `directory/usr` on top of the host's `/usr`, and only `directory/units`.
 pub(super) fn create(directory: &Path, program: &Path) {
+    if program.extension().is_some_and(|extension| extension == "deb") {
+        unpack(directory, program);
+    } else {
+        assemble(directory, program);
+    }
     write(&directory.join("boot.sh"), include_str!("boot.sh"));
     let bin = directory.join("usr/bin");
     write(&bin.join("editor"), EDITOR);
     set_mode(&bin.join("editor"), 0o755);
-    fs::copy(program, bin.join("nbdctl")).expect("copy nbdctl");
-    set_mode(&bin.join("nbdctl"), 0o755);
-    for service in SERVICES {
-        symlink("nbdctl", bin.join(service)).expect("link a service");
-    }
 
-    let (units, deploy) = (directory.join("units"), super::checkout().join("deploy/systemd"));
+    let units = directory.join("units");
     for target in ["basic", "multi-user", "network-online"] {
         write(&units.join(format!("{target}.target")), "[Unit]\nWants=sysinit.target\n");
     }
@@ -37,6 +41,28 @@ pub(super) fn create(directory: &Path, program: &Path) {
             copy(&path, &units.join(unit));
         }
     }
+}
+
+/// Takes the files of a Debian package. dpkg cannot install them, because `/usr` is read-only.
+fn unpack(directory: &Path, deb: &Path) {
+    let status = Command::new("dpkg-deb").arg("--raw-extract").args([deb, directory]).status();
+    assert!(status.expect("start dpkg-deb").success(), "cannot unpack {}", deb.display());
+    fs::rename(directory.join("usr/lib/systemd/system"), directory.join("units"))
+        .expect("move the units");
+    copy(&directory.join("DEBIAN/postinst"), &directory.join(POSTINST));
+}
+
+/// Takes the same files from the checkout, which saves the time to compress a package.
+fn assemble(directory: &Path, program: &Path) {
+    let bin = directory.join("usr/bin");
+    create_directory(&bin);
+    fs::copy(program, bin.join("nbdctl")).expect("copy nbdctl");
+    set_mode(&bin.join("nbdctl"), 0o755);
+    for service in SERVICES {
+        symlink("nbdctl", bin.join(service)).expect("link a service");
+    }
+    let (units, deploy) = (directory.join("units"), super::checkout().join("deploy/systemd"));
+    copy(&deploy.join("../debian/postinst"), &directory.join(POSTINST));
     let example = directory.join("usr/share/cinderblock/keepalived.conf");
     copy(&deploy.join("../keepalived/keepalived.conf"), &example);
     for entry in fs::read_dir(&deploy).expect("list deploy/systemd") {

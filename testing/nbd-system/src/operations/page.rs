@@ -10,6 +10,9 @@ use std::path::Path;
 /// All sections of this page are procedures. On other pages, those with steps are.
 const OPERATIONS: &str = "docs/OPERATIONS.md";
 
+/// Here, a section that only shows a file is a procedure too.
+const FILES: &str = "docs/FILES.md";
+
 /// The page, by section. Sections without code blocks are left out.
 #[derive(Debug)]
 pub(super) struct Page {
@@ -53,7 +56,7 @@ impl Page {
             let path = entry.map_err(unlisted)?.path();
             if path.extension().is_some_and(|extension| extension == "md") {
                 let all = Self::read(&path)?.sections.into_iter();
-                sections.extend(all.filter(|one| path.ends_with(OPERATIONS) || one.has_steps()));
+                sections.extend(all.filter(|one| one.is_procedure(&path)));
             }
         }
         Ok(Self { sections })
@@ -116,6 +119,11 @@ impl Page {
 }
 
 impl Section {
+    fn is_procedure(&self, page: &Path) -> bool {
+        let has_only_text = self.blocks.iter().all(|block| matches!(block, Block::Text(_)));
+        page.ends_with(OPERATIONS) || self.has_steps() || (page.ends_with(FILES) && has_only_text)
+    }
+
     fn has_steps(&self) -> bool {
         self.blocks.iter().any(|block| matches!(block, Block::Commands(_)))
     }

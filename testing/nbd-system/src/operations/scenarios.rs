@@ -3,6 +3,7 @@
 
 mod backups;
 mod disks;
+mod joined;
 mod machines;
 mod majority;
 mod network;
@@ -16,6 +17,14 @@ const ROLL_OUT: &str = "Change cluster.toml";
 
 /// All scenarios.
 pub const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        set_up: joined::set_up,
+        ..scenario("init-and-join", joined::SECTIONS, joined::outlive_first_machine)
+    },
+    Scenario {
+        set_up: joined::set_up,
+        ..scenario("joined-disk", &[(joined::DISK, 2)], joined::replace_disk)
+    },
     scenario(
         "wrong-address",
         &[(SET_UP, 2), (PIN_ID, 1), (network::CAUSE, 4)],
@@ -55,7 +64,7 @@ const fn scenario(
     sections: &'static [(&'static str, usize)],
     steps: fn(&mut Site),
 ) -> Scenario {
-    Scenario { name, sections, programs: &[], steps }
+    Scenario { name, sections, programs: &[], set_up: Site::set_up, steps }
 }
 
 /// Replaces all occurrences of `old`, of which there must be one at least.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use nbd_testkit::NbdClient;
+use nbd_testkit::{NbdClient, Target};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -22,6 +22,9 @@ pub(super) const THREE: [&str; 3] = ["nbd-1-1", "nbd-1-2", "nbd-1-3"];
 /// The volume of the page. It gets known content, and has no clients.
 pub(super) const QUIET_VOLUME: &str = "vol1";
 
+/// Stands on the page for the invitation that an earlier command has printed.
+const INVITATION: &str = "cb1-...";
+
 /// The fields are dropped in this order, and each needs the later ones until then.
 #[derive(Debug)]
 pub(super) struct Site {
@@ -32,6 +35,8 @@ pub(super) struct Site {
     pub(super) test_cluster_file: String,
     /// The load balancer through which the end of the scenario verifies all volumes.
     pub(super) final_address: &'static str,
+    /// What the operator pastes in place of [`INVITATION`]: the last one that a block has printed.
+    pub(super) invitation: String,
     machines: Vec<Machine>,
     page: Page,
     /// The blocks that the scenario has used, by heading and index.
@@ -50,6 +55,7 @@ impl Site {
             cluster_file: String::new(),
             test_cluster_file: String::new(),
             final_address: "10.0.0.1",
+            invitation: String::new(),
             machines: Vec::new(),
             page: Page::procedures().unwrap_or_else(|why| panic!("{why}")),
             used: BTreeSet::new(),
@@ -58,7 +64,7 @@ impl Site {
         }
     }
 
-    /// Sets up the cluster of the page, and starts the clients.
+    /// Sets up a cluster with files, and starts the clients.
     pub(super) fn set_up(&mut self) {
         THREE.into_iter().for_each(|name| self.add_machine(name));
         self.cluster_file = self.quote(SET_UP, 0);
@@ -67,7 +73,12 @@ impl Site {
         self.cluster_file = self.first().run("cat /etc/cinderblock/cluster.toml");
         self.wait_for_voters(&THREE);
         self.start_clients();
-        attach("10.0.0.1", QUIET_VOLUME).write(0, &quiet_content()).expect("fill a volume");
+        self.fill_quiet_volume();
+    }
+
+    pub(super) fn fill_quiet_volume(&self) {
+        let target = self.clients.target(THREE[0], "10.0.0.1");
+        attach_at(&target, QUIET_VOLUME).write(0, &quiet_content()).expect("fill a volume");
     }
 
     /// Starts verified clients on new volumes.
@@ -78,11 +89,17 @@ impl Site {
         self.clients.start(&self.machines[0]);
     }
 
+    /// Starts verified clients of one machine's load balancer, on a new volume.
+    pub(super) fn start_clients_at(&mut self, name: &str, address: &'static str) {
+        let (position, target) = (self.position(name), self.clients.target(name, address));
+        self.clients.add(&self.machines[position], target, 0);
+    }
+
     /// Verifies all volumes, and that the scenario has used all blocks of `sections`.
     pub(super) fn finish(mut self, sections: &[(&str, usize)]) -> String {
         self.clients.stop();
         self.clients.verify(self.final_address);
-        assert_quiet_volume(self.final_address);
+        assert_quiet_volume_at(&self.clients.target(self.final_address, self.final_address));
         for (heading, _) in sections {
             for index in 0..self.page.blocks(heading).len() {
                 let used = self.used.contains(&((*heading).to_owned(), index));
@@ -110,7 +127,7 @@ impl Site {
         position.unwrap_or_else(|| panic!("the scenario has no machine {name:?}"))
     }
 
-    /// The machine that stays in all scenarios.
+    /// The machine that stays in all scenarios with files.
     pub(super) fn first(&self) -> &Machine {
         self.machine(THREE[0])
     }
@@ -153,11 +170,12 @@ impl Site {
         };
         let mut all = Outcome { code: Some(0), stdout: String::new(), stderr: String::new() };
         for step in steps {
+            let script = step.script.replace(INVITATION, &self.invitation);
             for machine in self.machines_at(&step.place) {
                 let is_test = machine.name.starts_with("test-");
                 let file = if is_test { &self.test_cluster_file } else { &self.cluster_file };
                 machine.prepare_edit("cluster.toml", file);
-                let outcome = machine.try_run(&step.script);
+                let outcome = machine.try_run(&script);
                 all.stdout += &outcome.stdout;
                 all.stderr += &outcome.stderr;
                 if outcome.code != Some(0) {
@@ -165,6 +183,12 @@ impl Site {
                     return Outcome { code: outcome.code, ..all };
                 }
                 self.clients.assert_sound();
+            }
+            let prefix = INVITATION.trim_end_matches('.');
+            if let Some(printed) =
+                all.stdout.split_whitespace().rfind(|word| word.starts_with(prefix))
+            {
+                printed.clone_into(&mut self.invitation);
             }
         }
         all
@@ -239,13 +263,23 @@ pub(super) fn attach(address: &str, volume: &str) -> NbdClient {
         .unwrap_or_else(|error| panic!("attach {volume} at {address}: {error}"))
 }
 
+fn attach_at(target: &Target, volume: &str) -> NbdClient {
+    target
+        .connect(volume)
+        .unwrap_or_else(|error| panic!("attach {volume} at {}: {error}", target.name()))
+}
+
 /// The pattern repeats after 251 bytes, so that misplaced blocks differ.
 fn quiet_content() -> Vec<u8> {
     (1..=251).cycle().take(512 << 10).collect()
 }
 
-pub(super) fn assert_quiet_volume(address: &str) {
+pub(super) fn assert_quiet_volume(address: &'static str) {
+    assert_quiet_volume_at(&Target::remote(address, address, NBD_PORT));
+}
+
+fn assert_quiet_volume_at(target: &Target) {
     let expected = quiet_content();
-    let content = attach(address, QUIET_VOLUME).read(0, expected.len()).expect("read a volume");
-    assert!(content == expected, "{QUIET_VOLUME} has other content at {address}");
+    let content = attach_at(target, QUIET_VOLUME).read(0, expected.len()).expect("read a volume");
+    assert!(content == expected, "{QUIET_VOLUME} has other content at {}", target.name());
 }

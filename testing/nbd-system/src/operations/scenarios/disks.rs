@@ -7,7 +7,7 @@ use nbd_testkit::{ConnectOptions, NbdClient};
 use super::super::clients::NBD_PORT;
 use super::super::site::{QUIET_VOLUME, Site, THREE};
 
-pub(super) const REPLACE: &str = "Replace a disk";
+pub(super) const REPLACE: &str = "Start with a new disk";
 pub(super) const MISSING: &str = "A machine boots without its data disk";
 pub(super) const ALL_MISSING: &str = "All machines boot without their data disks";
 pub(super) const MOVE: &str = "Move a data directory";

@@ -13,6 +13,16 @@ fn run(name: &str) {
 }
 
 #[test]
+fn a_cluster_from_init_and_join_outlives_its_first_machine() {
+    run("init-and-join");
+}
+
+#[test]
+fn a_joined_machine_waits_for_its_disk_or_for_an_invitation() {
+    run("joined-disk");
+}
+
+#[test]
 fn a_survivor_lacks_only_what_recover_has_announced() {
     run("stale-survivor");
 }

@@ -1,4 +1,4 @@
-//! The steps of "Migrate a running cluster" in `docs/TLS.md`, under a load that checks every byte.
+//! The steps of "Migrate a running cluster" in `docs/FILES.md`, under a load that checks each byte.
 
 use nbd_ca::{BALANCER, Mode};
 use nbd_testkit::load::Load;
