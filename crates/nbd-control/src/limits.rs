@@ -193,6 +193,3 @@ pub(crate) const ENROLMENTS_PER_SECOND_MAX: u32 = 10;
 
 /// How long a revocation waits for running processes. A dead load balancer seems to run for 5 s.
 pub(crate) const CONFIRMATION_WAIT: Duration = Duration::from_secs(8);
-
-/// Another control API that needs longer counts as silent.
-pub(crate) const PEER_DEADLINE: Duration = Duration::from_secs(2);

@@ -60,7 +60,8 @@ const ASSET_CACHING: &str = "max-age=3600";
 
 /// The pages of the manual that messages name. They are served as plain text, so that an operator
 /// has the remedies of this release without a network.
-const MANUAL: [(&str, &str); 3] = [
+const MANUAL: [(&str, &str); 4] = [
+    ("FILES.md", include_str!("../../../../docs/FILES.md")),
     ("TROUBLESHOOTING.md", include_str!("../../../../docs/TROUBLESHOOTING.md")),
     ("OPERATIONS.md", include_str!("../../../../docs/OPERATIONS.md")),
     ("RECOVERY.md", include_str!("../../../../docs/RECOVERY.md")),

@@ -1,7 +1,6 @@
 //! Asks all processes what they have loaded of the access record.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use nbd_api::access::{ControlProcess, IssuedCertificate, ProcessName, Revoked};
@@ -13,7 +12,7 @@ use nbd_service::workers::run_blocking;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::limits::{CONFIRMATION_WAIT, PEER_DEADLINE};
+use crate::limits::{CONFIRMATION_WAIT, NODE_DEADLINE};
 use crate::overview::{Overview, fan_out};
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
@@ -22,8 +21,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A new map reaches a running process within this time.
 const SPREAD_TIME: Duration = Duration::from_secs(1);
-
-static INSTANCE: LazyLock<u64> = LazyLock::new(rand::random);
 
 /// What a running process has in effect.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,7 +48,7 @@ impl Api {
         let signing = self.ca.clone().zip(record);
         ControlProcess {
             version: nbd_service::version::as_word().to_string(),
-            instance: format!("{:016x}", *INSTANCE),
+            instance: nbd_map::restart::process_instance().to_string(),
             map_version: self.cluster.map().map_or(0, |map| map.version),
             revocation_number: tls.map_or(0, |tls| tls.revocation_number().min(of_map)),
             serial: tls
@@ -82,7 +79,7 @@ impl Api {
         let tls = self.tls.clone();
         run_blocking(move || {
             let client = Client::with_tls(format!("https://{address}").parse()?, tls);
-            client.with_timeout(PEER_DEADLINE).ask(&request).map_err(|error| error.to_string())
+            client.with_timeout(NODE_DEADLINE).ask(&request).map_err(|error| error.to_string())
         })
     }
 
