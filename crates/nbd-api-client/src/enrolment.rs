@@ -5,6 +5,9 @@
 //!                                                   to a control API of that CA alone
 //! ```
 
+#[cfg(test)]
+mod tests;
+
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
