@@ -25,7 +25,7 @@ impl RefreshPace {
     pub const COMMAND: Self =
         Self { interval: Duration::from_secs(3), timeout: Duration::from_secs(1) };
 
-    /// A change of the CA waits for the interval. A thousand clients send 50 requests a second.
+    /// A change of the CA waits for the interval. 300 clients send 15 requests a second.
     pub const BACKGROUND: Self =
         Self { interval: Duration::from_secs(20), timeout: Duration::from_secs(5) };
 }
@@ -56,7 +56,10 @@ pub fn refresh(dir: &Path, pace: RefreshPace) -> Result<bool, RefreshError> {
     if !begin_attempt(&dir.join(STAMP_FILE), pace.interval).map_err(RefreshError::ReadOnly)? {
         return Ok(false);
     }
-    let client = Client::new(server, None, Some(dir))?.with_timeout(pace.timeout);
+    // The answer says whom to trust, so a public CA's certificate for the host is not enough.
+    let tls = Tls::open_client(dir)?.only_control_apis();
+    let connect = |server| Client::with_tls(server, Some(tls.clone())).with_timeout(pace.timeout);
+    let client = connect(server);
     let answer = client.ask(&requests::addresses())?;
     // A control API that has just started may know no addresses yet.
     let newest = |new: Vec<String>, old: Vec<String>| if new.is_empty() { old } else { new };
@@ -67,8 +70,11 @@ pub fn refresh(dir: &Path, pace: RefreshPace) -> Result<bool, RefreshError> {
         nbd_ca::install_trust(dir, trust)?;
     }
     if answer.renewal_due {
-        let (tls, url) = (Tls::open_client(dir)?, client.responsive_server()?.to_string());
-        nbd_service::tls::renew_client(&tls, &url).map_err(RefreshError::Renewal)?;
+        tls.reload();
+        let server = client.responsive_server()?.clone();
+        nbd_service::tls::renew_client(&tls, &server.to_string()).map_err(RefreshError::Renewal)?;
+        // A change of the CA waits until it has seen the new certificate.
+        connect(server).send(&requests::addresses())?;
     }
     Ok(true)
 }

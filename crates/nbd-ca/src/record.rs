@@ -73,13 +73,16 @@ pub(crate) struct Issued {
     pub key: Option<Digest>,
 }
 
-/// Both fields are empty for a client.
+/// A client has no machine and no address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Enrolment {
     pub machine: Option<String>,
     /// Where clients reach this load balancer or control API.
     pub address: Option<String>,
+    /// A client has got a certificate of the next CA, but has not presented it yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unconfirmed: bool,
 }
 
 impl Record {

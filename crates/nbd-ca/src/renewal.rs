@@ -12,6 +12,8 @@ use crate::record::{Holder, Issued, Record};
 use crate::validity::now;
 use crate::{Authority, Error, Role, Validity, signer};
 
+const PENDING_KEY: &str = ".renewal-key.pem";
+
 /// A new key of a process, and the request to certify it. The key never leaves the process.
 pub struct RenewalRequest {
     key: KeyPair,
@@ -23,6 +25,17 @@ impl RenewalRequest {
     /// The system provides no random numbers.
     pub fn new() -> Result<Self, Error> {
         Self::of(signer::new_key()?)
+    }
+
+    /// Like [`new`](Self::new), but each attempt for the TLS directory `dir` has the same key until
+    /// one succeeds. A full disk or a lost answer then costs a shared record no further entries.
+    pub fn stored_in(dir: &Path) -> Result<Self, Error> {
+        let _lock = files::lock(dir)?;
+        let stored =
+            files::read(&dir.join(PENDING_KEY)).ok().and_then(|pem| KeyPair::from_pem(&pem).ok());
+        let key = stored.map_or_else(signer::new_key, Ok)?;
+        files::replace(dir, &[Content::secret(PENDING_KEY, &key.serialize_pem())])?;
+        Self::of(key)
     }
 
     pub(crate) fn of(key: KeyPair) -> Result<Self, Error> {
@@ -68,6 +81,8 @@ impl RenewalRequest {
         let both = key.clone() + &files::read(&dir.join(key_file)).unwrap_or_default();
         files::replace(dir, &[Content::secret(key_file, &both)])?;
         files::replace(dir, &[Content::public(certificate_file, certificate)])?;
+        // Only `stored_in` makes this file.
+        let _ = std::fs::remove_file(dir.join(PENDING_KEY));
         files::replace(dir, &[Content::secret(key_file, &key)])
     }
 }
@@ -116,6 +131,13 @@ impl Authority {
         let index = find_renewable(record, serial)?;
         let signer = self.signer_for(record, record.holders[index].role)?;
         let holder = &mut record.holders[index];
+        let key = Some(signer::key_digest(&request.public_key));
+        if let Some(newest) = holder.certificates.last()
+            && (newest.key == key && newest.serial != serial && newest.ca == signer.ca.id)
+        {
+            let start = Validity::starting(newest.issued_at, holder.lifetime()).not_before;
+            return signer.sign(&record.cluster, holder, &request.public_key, newest, start);
+        }
         if is_planted(Fault::RenewalChangesName)
             && let Some(DnValue::Utf8String(name)) =
                 request.params.distinguished_name.get(&DnType::CommonName)

@@ -83,6 +83,15 @@ impl Tls {
         Self::with(PathBuf::new(), loaded)
     }
 
+    /// A handle of the same directory that connects only to the control APIs of its CAs.
+    #[must_use]
+    pub fn only_control_apis(&self) -> Self {
+        Self::with(
+            self.0.dir.clone(),
+            Loaded { servers: Servers::ControlApis, ..Loaded::clone(&self.loaded()) },
+        )
+    }
+
     fn open_as(dir: &Path, owner: Owner) -> Result<Self, LoadError> {
         Ok(Self::with(dir.to_owned(), Loaded::first(&Files::read(dir, owner), owner)?))
     }

@@ -86,7 +86,11 @@ impl AccessRecord {
         request: &str,
     ) -> Result<String, Error> {
         let request = parse_request(request)?;
-        self.recognize(peer)?;
+        let (holder, issued) = self.recognize(peer)?;
+        let is_client = !holder.role.is_process() && holder.machine().is_none();
+        if is_client && issued.ca != self.0.signer_of(holder.role) {
+            self.set_unconfirmed(peer, true);
+        }
         let certificate = ca.renew_in(&mut self.0, &peer.identity.serial, &request)?;
         self.check_room(SHARED_BYTES_MAX)?;
         Ok(certificate)

@@ -172,7 +172,11 @@ impl AccessRecord {
             Role::Control => Some(machine.api.clone()),
             _ => None,
         });
-        holder.enrolment = Some(Enrolment { machine: machine.map(|it| it.name.clone()), address });
+        holder.enrolment = Some(Enrolment {
+            machine: machine.map(|it| it.name.clone()),
+            address,
+            is_unconfirmed: false,
+        });
         holder.hosts.clear();
         holder.add_hosts(machine.map_or(&[], |machine| &machine.hosts))?;
         holder.add_hosts(&self.0.hosts)

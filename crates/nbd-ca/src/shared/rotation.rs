@@ -1,12 +1,13 @@
 //! Changes the CA of a shared record.
 //!
 //! Processes report what they trust, but clients do not. So clients get their new certificates
-//! first: a client that asks for one has stored the next CA. Only then may servers present it.
+//! first: a client that presents one has stored the next CA. Only then may servers present it.
 
 use nbd_api::access::RotationStep;
 use nbd_api::enrolment::CaKeys;
 
 use super::{AccessRecord, Shared};
+use crate::record::Holder;
 use crate::signer::Signer;
 use crate::validity::now;
 use crate::{Authority, Error, Role};
@@ -58,7 +59,32 @@ impl AccessRecord {
             RotationStep::None | RotationStep::Trust => false,
         });
         let in_use = due.filter(|it| it.certificates.iter().any(|issued| issued.not_after > now()));
-        in_use.filter(|it| it.depends_on(old)).map(|it| (it.role, it.name.clone())).collect()
+        in_use
+            .filter(|it| it.depends_on(old) || is_unconfirmed(it))
+            .map(|it| (it.role, it.name.clone()))
+            .collect()
+    }
+
+    /// Whether the rotation waits to see the verified certificate `peer`.
+    #[must_use]
+    pub fn awaits(&self, peer: &nbd_tls::Certificate) -> bool {
+        self.recognize(peer)
+            .is_ok_and(|(holder, it)| is_unconfirmed(holder) && it.ca != self.oldest_ca())
+    }
+
+    /// Notes that a client has presented `peer`.
+    pub fn confirm(&mut self, peer: &nbd_tls::Certificate) {
+        if self.awaits(peer) {
+            self.set_unconfirmed(peer, false);
+        }
+    }
+
+    pub(super) fn set_unconfirmed(&mut self, peer: &nbd_tls::Certificate, is_unconfirmed: bool) {
+        if let Ok((index, _)) = self.0.find_serial(&peer.identity.serial)
+            && let Some(enrolment) = &mut self.0.holders[index].enrolment
+        {
+            enrolment.is_unconfirmed = is_unconfirmed;
+        }
     }
 
     /// Takes the next step. The last one revokes those that have not followed.
@@ -79,7 +105,8 @@ impl AccessRecord {
             RotationStep::Processes => {
                 let old = self.0.cas.remove(0);
                 for index in 0..self.0.holders.len() {
-                    if self.0.holders[index].depends_on(&old.id) {
+                    let holder = &self.0.holders[index];
+                    if holder.depends_on(&old.id) || is_unconfirmed(holder) {
                         self.revoke_certificates(index, |_| true);
                     }
                 }
@@ -107,4 +134,8 @@ impl AccessRecord {
         self.withdraw(|_| true);
         Ok(())
     }
+}
+
+fn is_unconfirmed(holder: &Holder) -> bool {
+    !holder.is_revoked() && holder.enrolment.as_ref().is_some_and(|it| it.is_unconfirmed)
 }

@@ -265,3 +265,22 @@ fn a_rotation_moves_clients_first_and_revokes_who_stays_behind() {
     assert!(Tls::open(&dirs[0]).unwrap().is_revoked(&web), "its open connections must end");
     assert_eq!(std::fs::read_dir(ca.ca_dir()).unwrap().count(), 2);
 }
+
+// Bug: each attempt added a certificate, and a rotation took the first one for delivered.
+#[test]
+fn a_renewal_that_never_arrives_costs_one_entry_and_holds_a_rotation() {
+    let mut cluster = Cluster::new();
+    let dir = cluster.add(Client, "web");
+    let Cluster { ca, record, .. } = &mut cluster;
+    (0..2).for_each(|_| record.rotate(ca).unwrap());
+    let [.., (request, pem)] = [(); 3].map(|()| {
+        let request = RenewalRequest::stored_in(&dir).unwrap();
+        let pem = record.sign_renewal(ca, &certificate(&dir), request.pem()).unwrap();
+        (request, pem)
+    });
+    record.confirm(&certificate(&dir));
+    assert_eq!((record.0.holders[4].certificates.len(), record.unrotated().len()), (2, 2));
+    request.install_client(&dir, &pem).unwrap();
+    record.confirm(&certificate(&dir));
+    assert_eq!(record.unrotated(), [(Role::Admin, "root.a".to_owned())]);
+}

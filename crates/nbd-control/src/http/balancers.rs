@@ -51,6 +51,17 @@ pub(super) async fn addresses(
     let Some(record) = api.access_record() else {
         return Ok(Json(survey(&api).await?.client_addresses(host.as_deref())));
     };
+    if let Some(PeerCertificate(peer)) = peer.clone().filter(|peer| record.awaits(&peer.0)) {
+        // The client needs its answer also without a leader. Its next request tries again.
+        let task = Arc::clone(&api);
+        api.shutdown.spawn(async move {
+            let confirmed = task.change_access(move |record, _| {
+                record.confirm(&peer);
+                Ok(())
+            });
+            _ = confirmed.await;
+        });
+    }
     let renewal_due = peer.is_some_and(|peer| record.check_renewal(&peer.0).unwrap_or(false));
     Ok(Json(ClusterAddresses { renewal_due, ..of_record(&api, &record, host.as_deref()).await? }))
 }

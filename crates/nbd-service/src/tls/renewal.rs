@@ -148,6 +148,7 @@ async fn check_and_report(
 
 /// Fails as [`renew`] would, but changes nothing. Returns whether it is ordered. This blocks.
 fn check(tls: &Tls, control: &str) -> Result<bool, RenewalError> {
+    check_writable(tls)?;
     match ask(tls, control, None) {
         // An earlier release knows no check. It has at least accepted the connection.
         Err(RenewalError::Refused { status: 405, .. }) => Ok(false),
@@ -161,7 +162,8 @@ fn next_retry(retry: Duration, lifetime: Duration) -> Duration {
 
 /// Replaces the key and the certificate in the directory of `tls`. This blocks.
 fn renew(tls: &Tls, control: &str) -> Result<Certificate, RenewalError> {
-    let request = RenewalRequest::new()?;
+    check_writable(tls)?;
+    let request = RenewalRequest::stored_in(tls.dir())?;
     let pem = ask(tls, control, Some(&request))?.certificate;
     // A running process would ignore an unusable certificate, but it could not start with it.
     let new = tls.check_renewed(&pem).map_err(RenewalError::Unusable)?;
@@ -179,6 +181,12 @@ pub fn renew_client(tls: &Tls, control: &str) -> Result<(), String> {
     renew(tls, control).map(drop).map_err(|error| error.to_string())
 }
 
+/// The CA records each certificate, so ask only for one that can be stored.
+fn check_writable(tls: &Tls) -> Result<(), RenewalError> {
+    rustix::fs::access(tls.dir(), Access::WRITE_OK)
+        .map_err(|cause| RenewalError::ReadOnly { dir: tls.dir().to_owned(), cause })
+}
+
 struct Answer {
     /// In PEM format. Empty after a check.
     certificate: String,
@@ -187,9 +195,6 @@ struct Answer {
 
 /// Without a request, it only checks.
 fn ask(tls: &Tls, control: &str, request: Option<&RenewalRequest>) -> Result<Answer, RenewalError> {
-    // The CA records each certificate for ever, so ask only for one that can be stored.
-    rustix::fs::access(tls.dir(), Access::WRITE_OK)
-        .map_err(|cause| RenewalError::ReadOnly { dir: tls.dir().to_owned(), cause })?;
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)

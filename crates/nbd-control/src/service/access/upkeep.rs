@@ -112,7 +112,8 @@ impl Api {
             )
         };
         let Some((dir, own)) = run_blocking(refresh).await? else { return Ok(()) };
-        let request = RenewalRequest::new()?;
+        let store = move || RenewalRequest::stored_in(&dir).map(|request| (request, dir));
+        let (request, dir) = run_blocking(store).await?;
         let pem = request.pem().to_owned();
         let certificate =
             self.change_access(move |record, ca| Ok(record.sign_renewal(ca, &own, &pem)?)).await?;
