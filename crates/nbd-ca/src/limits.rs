@@ -34,8 +34,8 @@ pub(crate) const CLIENT_RENEWALS_MAX: usize = 20;
 /// The room for a shared record and its revocation lists in the cluster map.
 pub(crate) const SHARED_BYTES_MAX: usize = 512 << 10;
 
-/// New names and tokens stop here. The rest is for the renewals and machines of later years.
-pub(crate) const SHARED_NEW_BYTES_MAX: usize = SHARED_BYTES_MAX / 8 * 3;
+/// Clients and tokens stop here. The rest is for machines, without which nothing works.
+pub(crate) const SHARED_NEW_BYTES_MAX: usize = SHARED_BYTES_MAX / 8 * 7;
 
 /// Superseded certificates stay for this long after they expire, because a connection can outlive
 /// its certificate. Removed tokens stay as long, for machines that have missed the removal.

@@ -28,7 +28,7 @@ use self::invitations::Invited;
 pub(crate) use self::machines::{MACHINE_ROLES, check_unreserved, machine_directory};
 pub use self::machines::{ROOT, check_machine};
 use self::tokens::Token;
-use crate::limits::{DAY, KEPT_FOR, SHARED_BYTES_MAX, SHARED_NEW_BYTES_MAX};
+use crate::limits::{DAY, KEPT_FOR, SHARED_NEW_BYTES_MAX};
 use crate::record::{Issued, Record};
 use crate::validity::now;
 use crate::{Authority, Error};
@@ -36,6 +36,10 @@ use crate::{Authority, Error};
 /// Upper bounds for the line with the time of a revocation, and for an entry of a list.
 const TIME_BYTES: usize = 36;
 const LIST_ENTRY_BYTES: usize = 56;
+
+/// A client renews every 200 days, and each certificate stays for 765.
+const CERTIFICATES_PER_NAME: usize = 4;
+const CERTIFICATE_BYTES: usize = 320;
 
 /// For two CAs with their empty lists, and the marks of the last removed nodes.
 const SPARE_BYTES: usize = 16 << 10;
@@ -87,6 +91,9 @@ impl AccessRecord {
             let newest = holder.certificates.pop();
             holder.certificates.retain(|issued| !is_forgotten(issued));
             holder.certificates.extend(newest);
+            for issued in holder.certificates.iter_mut().filter(|it| it.revoked_at.is_some()) {
+                issued.key = None;
+            }
         }
         let (now, Shared { tokens, invitations, .. }) = (now(), self.shared_mut());
         tokens.retain(|token| token.removed_at.is_none_or(|time| time > now - KEPT_FOR));
@@ -101,15 +108,19 @@ impl AccessRecord {
         let reserved = SPARE_BYTES + all().count() * LIST_ENTRY_BYTES + revocable * TIME_BYTES;
         if self.text()?.len() + reserved > bytes_max {
             return Err(Error::Refused(
-                "the cluster's record of certificates and tokens is full: share the existing ones"
+                "the cluster's record of certificates and tokens is full: revoke unused clients"
                     .to_owned(),
             ));
         }
         Ok(())
     }
 
-    fn check_room_for_new(&self, is_machine: bool) -> Result<(), Error> {
-        self.check_room(if is_machine { SHARED_BYTES_MAX } else { SHARED_NEW_BYTES_MAX })
+    /// A new client or token must leave room for the renewals of all names.
+    fn check_room_for_new(&self) -> Result<(), Error> {
+        let live = self.0.holders.iter().filter(|holder| !holder.is_revoked());
+        let coming: usize =
+            live.map(|it| CERTIFICATES_PER_NAME.saturating_sub(it.certificates.len())).sum();
+        self.check_room(SHARED_NEW_BYTES_MAX.saturating_sub(coming * CERTIFICATE_BYTES))
     }
 
     fn shared(&self) -> &Shared {

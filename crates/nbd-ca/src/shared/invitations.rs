@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{AccessRecord, machines};
 use crate::digest::sha256;
+use crate::limits::SHARED_BYTES_MAX;
 use crate::names::invalid;
 use crate::validity::now;
 use crate::{Digest, Error, JoinToken, Role};
@@ -104,7 +105,11 @@ impl AccessRecord {
         if !self.knows_invitation(&token.secret_text()) {
             self.shared_mut().invitations.push(invited);
         }
-        self.check_room_for_new(is_machine)?;
+        if is_machine || wish.name.as_ref().is_some_and(|name| self.0.find(name).is_ok()) {
+            self.check_room(SHARED_BYTES_MAX)?;
+        } else {
+            self.check_room_for_new()?;
+        }
         Ok(new)
     }
 

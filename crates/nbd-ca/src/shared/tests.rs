@@ -284,3 +284,19 @@ fn a_renewal_that_never_arrives_costs_one_entry_and_holds_a_rotation() {
     record.confirm(&certificate(&dir));
     assert_eq!(record.unrotated(), [(Role::Admin, "root.a".to_owned())]);
 }
+
+// Bug: the record admitted more clients than it could renew.
+#[test]
+fn the_admitted_clients_can_renew_for_years() {
+    let mut cluster = Cluster::new();
+    cluster.add(Client, "web");
+    let (record, client) = (&mut cluster.record.clone(), cluster.record.0.holders[4].clone());
+    while record.check_room_for_new().is_ok() {
+        record.0.holders.extend(vec![client.clone(); 10]);
+    }
+    assert!((300..350).contains(&record.0.holders.len()), "{}", record.0.holders.len());
+    for holder in &mut record.0.holders {
+        holder.certificates.resize(4, client.certificates[0].clone());
+    }
+    record.check_room(SHARED_BYTES_MAX / 16 * 15).unwrap();
+}

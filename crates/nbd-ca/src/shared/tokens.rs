@@ -81,7 +81,7 @@ impl AccessRecord {
             created_at,
             removed_at: None,
         });
-        self.check_room_for_new(false)
+        self.check_room_for_new()
     }
 
     /// Returns whether the record knows such a token, also as a removed one.
