@@ -49,6 +49,12 @@ pub fn install_trust(dir: &Path, trust: &Trust) -> Result<bool, Error> {
             dir.display()
         )));
     }
+    // Any other CA would count as the operator's own, and outlast each rotation.
+    if !new_cas.iter().all(is_builtin) {
+        return Err(Error::Refused(
+            "the cluster lists a foreign CA: run `nbdctl ca rotate`".to_owned(),
+        ));
+    }
     let mut next = trust.clone();
     next.ca_certificates.extend(old_cas.into_iter().filter(|ca| !is_builtin(ca)));
     let kept = old.into_iter().filter(|list| keeps_revocations && !list.is_in(&new));

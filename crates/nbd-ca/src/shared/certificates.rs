@@ -49,8 +49,10 @@ impl AccessRecord {
         let mut serial = None;
         if holder.name == name_or_serial {
             self.revoke_name(name_or_serial);
-            // Whoever has the name's key may also have its next invitation.
-            self.withdraw(|invited| invited.name.as_deref() == Some(name_or_serial));
+            // Whoever has the name's key may also have its last or its next invitation.
+            self.withdraw(|invited| {
+                invited.name.iter().chain(&invited.used_by).any(|it| it == name_or_serial)
+            });
         } else {
             serial = Some(holder.certificates[positions.start].serial.clone());
             self.revoke_certificates(index, |it| Some(&it.serial) == serial.as_ref());

@@ -101,7 +101,9 @@ impl AccessRecord {
         let (known, mut revoked) = (std::mem::take(&mut self.shared_mut().removals), Vec::new());
         for (name, directory, is_out) in removed {
             let mark = format!("{directory:x}");
-            if is_out && !known.contains(&mark) && self.valid(Role::Node).any(|it| it.name == name)
+            if is_out
+                && !known.contains(&mark)
+                && self.0.holders.iter().any(|it| it.role == Role::Node && it.name == name)
             {
                 self.revoke_name(name);
                 revoked.push(name.to_owned());

@@ -103,6 +103,8 @@ impl AccessRecord {
                 self.withdraw(|_| true);
             }
             RotationStep::Processes => {
+                // Until now, a forged certificate could make one.
+                self.withdraw(|_| true);
                 let old = self.0.cas.remove(0);
                 for index in 0..self.0.holders.len() {
                     let holder = &self.0.holders[index];
@@ -122,7 +124,8 @@ impl AccessRecord {
     pub fn keys_for(&self, ca: &Authority, peer: &nbd_tls::Certificate) -> Option<CaKeys> {
         let (holder, issued) = self.recognize(peer).ok()?;
         let is_valid = issued.key.is_some() && issued.revoked_at.is_none() && !holder.is_revoked();
-        (is_valid && holder.role == Role::Control).then(|| ca.keys(self))
+        let is_current = issued.not_after > now() && self.0.has_ca(&issued.ca);
+        (is_valid && is_current && holder.role == Role::Control).then(|| ca.keys(self))
     }
 
     fn add_next(&mut self, ca: &Authority) -> Result<(), Error> {

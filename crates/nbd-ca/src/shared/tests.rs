@@ -300,3 +300,21 @@ fn the_admitted_clients_can_renew_for_years() {
     }
     record.check_room(SHARED_BYTES_MAX / 16 * 15).unwrap();
 }
+
+#[test]
+fn a_machine_that_is_shut_out_keeps_no_way_in() {
+    let mut cluster = Cluster::new();
+    let token = cluster.invite(&wish(Machine, None)).unwrap();
+    for name in ["b", "c"] {
+        cluster.join(&token, name, Some(name)).unwrap();
+    }
+    cluster.record.revoke("b").unwrap();
+    assert!(matches!(cluster.join(&token, "b2", Some("b2")), Err(Error::Uninvited(_))));
+    cluster.record.revoke(&certificate(&cluster.dir.path().join("c/c")).identity.serial).unwrap();
+    cluster.record.note_removals([("c", 7, true)].into_iter());
+    assert!(cluster.record.is_revoked("root.c"));
+
+    let mut trust = cluster.record.trust(&cluster.ca).unwrap();
+    trust.ca_certificates += &rcgen::generate_simple_self_signed(Vec::new()).unwrap().cert.pem();
+    assert!(install_trust(&cluster.ca.directory(BALANCER), &trust).is_err());
+}

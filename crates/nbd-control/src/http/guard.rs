@@ -46,6 +46,7 @@ const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
 /// The only guarded path that the certificate of a mere client opens.
 const ADDRESSES_PATH: &str = "/api/v1/cluster/addresses";
 
+const CA_KEYS_PATH: &str = "/api/v1/ca/keys";
 const ENROL_PATH: &str = "/api/v1/enrol";
 
 /// The access class of a path. Unlisted paths are guarded.
@@ -68,7 +69,7 @@ impl PathClass {
             || is_open_in_console(path)
         {
             Self::Reference
-        } else if matches!(path, RENEWAL_PATH | ENROL_PATH | "/api/v1/ca" | "/api/v1/ca/keys") {
+        } else if matches!(path, RENEWAL_PATH | ENROL_PATH | "/api/v1/ca" | CA_KEYS_PATH) {
             Self::Credentials
         } else {
             Self::Guarded
@@ -100,7 +101,9 @@ impl RequestRecord {
         let code = status.as_u16();
         tracing::debug!(%client, who, %method, path = target, status = code, ?took, "answered");
         // For a project, "not found" can be a refusal too.
-        let is_audited = is_mutating(method) || (self.has_project && matches!(code, 403 | 404));
+        let is_audited = is_mutating(method)
+            || self.route == CA_KEYS_PATH
+            || (self.has_project && matches!(code, 403 | 404));
         if matches!(self.class, PathClass::Guarded | PathClass::Credentials) && is_audited {
             let outcome = response.extensions().get::<AuditOutcome>();
             let outcome = outcome.map_or("done", |outcome| outcome.0.as_str());

@@ -14,7 +14,7 @@ impl Scope {
         self.managed_record()?;
         let seen = self.change_access(|record, _| Ok(record.clone())).await?;
         if seen.oldest_ca() != order.from {
-            return Ok(Rotation { step: RotationStep::None, missing: Vec::new() });
+            return self.end_rotation().await;
         }
         let (step, (overview, mut behind)) = (seen.rotation_step(), self.survey(&seen).await);
         behind.retain(|(_, loaded)| is_behind(&seen, loaded.as_ref()));
@@ -55,9 +55,17 @@ impl Scope {
             ));
         } else if next == RotationStep::None {
             self.record(Event::new("ca_rotation", format!("retired the CA {}", order.from)));
-            self.confirm(Vec::new()).await?;
+            return self.end_rotation().await;
         }
         Ok(Rotation { step: next, missing: Vec::new() })
+    }
+
+    /// The last step lasts until no running process trusts the old CA.
+    async fn end_rotation(&self) -> Result<Rotation, ErrorResponse> {
+        let unconfirmed = self.confirm(Vec::new()).await?.unconfirmed;
+        let step =
+            if unconfirmed.is_empty() { RotationStep::None } else { RotationStep::Processes };
+        Ok(Rotation { step, missing: unconfirmed.iter().map(ToString::to_string).collect() })
     }
 }
 

@@ -34,6 +34,12 @@ pub(super) fn run(flags: &Rotate, client: &Client, out: &mut Output) -> Result<(
     loop {
         let rotation: Rotation = reply.value()?;
         if rotation.step == RotationStep::None && rotation.missing.is_empty() {
+            if cas.len() > 1 {
+                stderr::print_line(
+                    "warning: this has ended an earlier change. A machine that was stolen since \
+                     its start has the new key: then run `nbdctl ca rotate` once more",
+                );
+            }
             let text = "The cluster has a new CA, and no longer trusts the old one.\n";
             return out.print_response(&reply, |_, _| text.to_owned());
         }

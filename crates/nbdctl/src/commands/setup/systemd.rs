@@ -43,10 +43,11 @@ pub(super) fn units(machine: &Machine) -> [String; 3] {
 pub(super) fn configure_machine(layout: &Layout, machine: &Machine) -> Result<()> {
     let [balancer, control, node] = units(machine);
     let tls = layout.tls().display().to_string();
-    let hide_root = format!(
-        "# Root's certificate could invite a machine, and so get the CA's key.\n\
-         InaccessiblePaths=-{tls}/{}\n",
-        nbd_ca::ROOT
+    let hide_admins = format!(
+        "# Each of these certificates could get the CA's key.\n\
+         InaccessiblePaths=-{tls}/{} -{tls}/{}\n",
+        nbd_ca::ROOT,
+        nbd_ca::CONTROL
     );
     let wait = format!(
         "# The certificates may be on a disk that is not mounted yet.\n\
@@ -54,10 +55,10 @@ pub(super) fn configure_machine(layout: &Layout, machine: &Machine) -> Result<()
          (echo Waiting for the disk with {tls}.; sleep 5; exit 1)'\n"
     );
     let data_dir = fs::canonicalize(&machine.data_dir).context("cannot find the data directory")?;
-    write_drop_in(&node, &format!("{}{hide_root}", data_access(&data_dir)))?;
-    write_drop_in(&balancer, &format!("{wait}{hide_root}"))?;
-    write_drop_in("nbd-lb-takeover", &hide_root)?;
-    write_drop_in("nbd-balance", &hide_root)?;
+    write_drop_in(&node, &format!("{}{hide_admins}", data_access(&data_dir)))?;
+    write_drop_in(&balancer, &format!("{wait}{hide_admins}"))?;
+    write_drop_in("nbd-lb-takeover", &hide_admins)?;
+    write_drop_in("nbd-balance", &hide_admins)?;
     write_drop_in(&control, &wait)
 }
 
