@@ -3,9 +3,12 @@
 //! A member offers a new token to the cluster, because it may come from `invite --replace`. If the
 //! cluster refuses it, the member stays as it is.
 
-use std::fs;
-use std::io::{self, Read as _};
+use std::convert::Infallible;
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
 
 use nbd_api::enrolment::{Enrolled, InvitationKind};
 use nbd_api_client::{EnrolError, enrol};
@@ -72,6 +75,12 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     if !is_machine && args.machine != MachineFlags::default() {
         return Err(Failure::usage("this token is for a client, which takes only --dir")
             .hint("remove the other flags, or get a token with `nbdctl invite machine`"));
+    }
+    if args.token != ["-"] {
+        let Err(error) = hide_token(&args.token, &text);
+        return Err(anyhow::Error::new(error)
+            .context("cannot hide the token: use `join -`")
+            .into());
     }
     let dir = args.dir.as_deref();
     let layout = if is_machine { Layout::of_machine(dir) } else { Layout::of_client(dir) }?;
@@ -240,6 +249,25 @@ fn token_text(words: &[String]) -> Result<String, Failure> {
             .map_err(|error| bad_token(format!("cannot read the token: {error}")))?;
     }
     Ok(text.split_whitespace().collect())
+}
+
+/// Continues as `join -`. Other users can read the arguments, and a machine may run for months.
+fn hide_token(words: &[String], text: &str) -> io::Result<Infallible> {
+    let mut arguments = Vec::from_iter(env::args_os());
+    for (index, word) in words.iter().enumerate() {
+        if let Some(at) = arguments.iter().rposition(|it| it == word.as_str()) {
+            arguments.splice(at..=at, (index == 0).then(|| "-".into()));
+        }
+    }
+    // A valid token fits into the buffer of a pipe.
+    let (reader, mut writer) = io::pipe()?;
+    writer.write_all(text.as_bytes())?;
+    drop(writer);
+    Err(Command::new(env::current_exe()?)
+        .arg0(arguments.remove(0))
+        .args(arguments)
+        .stdin(reader)
+        .exec())
 }
 
 fn bad_token(problem: String) -> Failure {
