@@ -13,7 +13,8 @@ use nbd_service::http::Encrypted;
 use super::balancers;
 use super::input::{Body, Params};
 use crate::cluster::map::MAP_SHARD;
-use crate::service::access::no_record;
+use crate::overview::Overview;
+use crate::service::access::{check_majorities, no_record};
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 
@@ -57,10 +58,21 @@ pub(super) async fn enrol(
         Some(_) => api.cluster.shard(MAP_SHARD, api.cluster.deadline()).await?.format_level,
         None => 0,
     };
+    let replaces = request
+        .machine
+        .as_ref()
+        .is_some_and(|it| api.cluster.configured_address(&it.name).is_some());
+    let overview = if replaces {
+        Overview::of_all(&api.cluster, api.list_deadline()).await
+    } else {
+        Overview::default()
+    };
     let changed = api.change_access(move |record, ca| {
         let before = record.invitations();
         let enrolled = record.enrol(ca, &request)?;
         request.machine.as_ref().map_or(Ok(()), |machine| check_level(machine, level))?;
+        // If this answer is lost, the cluster must still be able to repeat it.
+        check_majorities(&overview, |_, tls| record.is_revoked(&tls.serial))?;
         Ok((enrolled, record.invitations() != before))
     });
     let (mut enrolled, is_new) = changed.await?;

@@ -73,18 +73,20 @@ pub(super) fn register(
     progress: &Progress,
 ) -> Result<(), Failure> {
     run(layout, machine, async {
-        if stored_map(&machine.data_dir).is_some() {
-            return Ok(());
-        }
         let addresses = progress.nodes.iter().map(|address| address.parse::<HostPort>());
         let join = Join {
             addresses: addresses.collect::<Result<_, _>>()?,
             name: Some(progress.cluster.parse()?),
             id: progress.cluster_id.as_deref().map(str::parse::<ClusterId>).transpose()?,
         };
+        let tls = Some(Tls::open(&layout.tls().join(&machine.name))?);
+        if stored_map(&machine.data_dir).is_some() {
+            // A node that was down at its removal does not know of it.
+            let found = join.ask(tls, OwnRole::Node(machine.node()?)).await;
+            return Ok(found.map_or(Ok(()), |found| machine.check_not_removed(&found.map))?);
+        }
         let (node, advertise) = (Some(machine.node()?), Some(machine.host.clone()));
         let settings = JoinSettings { join, node, advertise, ports: machine.node_ports };
-        let tls = Some(Tls::open(&layout.tls().join(&machine.name))?);
         let (data_dir, tuning) = (machine.data_dir.clone(), tuning(layout, machine)?);
         let config = Config::joining(settings, None, data_dir, tuning, tls).await;
         let replica = start(config.map_err(|error| explain(error, machine))?, machine).await?;

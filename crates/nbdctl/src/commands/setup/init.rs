@@ -54,7 +54,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     if known.is_none_or(|known| known.data_dir != machine.data_dir) {
         machine.check_data(None)?;
     }
-    machine.check_ports()?;
+    machine.check_ports(None)?;
 
     let _lock = Progress::lock(&layout, earlier.as_ref())?;
     let stage = earlier.map_or(Stage::Claimed, |earlier| earlier.stage);

@@ -1,7 +1,7 @@
 //! `nbdctl join`: uses an invitation, as a machine, client or admin.
 //!
 //! A member offers a new token to the cluster, because it may come from `invite --replace`. If the
-//! cluster refuses it, the member stays as it is.
+//! cluster refuses it, a machine starts as it is.
 
 use std::convert::Infallible;
 use std::io::{self, Read as _, Write as _};
@@ -21,6 +21,7 @@ use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
 use super::{first_start, services, settings, summary, systemd};
 use crate::commands::up::{print_err, print_out};
+use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, UNAVAILABLE};
 
 pub(crate) const HELP: &str = "\
@@ -103,12 +104,11 @@ impl Joining {
         let machine = flags.resolve(layout, known, &self.token.addresses)?;
         let is_configured = self.earlier.as_ref().is_some_and(|it| it.stage >= Stage::Configured);
         if !is_configured || self.certified_by_token().is_none() {
-            machine.check_data(Some(&self.cluster_id))?;
+            // Without a map, only this machine's own first start can have left a node's files.
+            let is_checkable = known.is_some() || stored_map(&machine.data_dir).is_some();
+            machine.check_data(is_checkable.then_some(&self.cluster_id))?;
         }
-        // The services of a known machine may have the ports themselves.
-        if known.is_none() {
-            machine.check_ports()?;
-        }
+        machine.check_ports(known)?;
 
         let _lock = Progress::lock(layout, self.earlier.as_ref())?;
         let mut progress = self.certify(Some(&machine))?;
@@ -209,7 +209,9 @@ impl Joining {
             // A directory stays if another program has put a file into it.
             let _ = self.new_directories.iter().try_for_each(fs::remove_dir);
         }
-        let Some(earlier) = self.certified() else { return Err(failure) };
+        // Without an answer, the cluster may have revoked the present certificates.
+        let may_start = |it: &&Progress| it.machine.is_some() && failure.code() != UNAVAILABLE;
+        let Some(earlier) = self.certified().filter(may_start) else { return Err(failure) };
         let name = &earlier.name;
         print_err(&format!(
             "warning: {name} has joined before, and keeps its certificates: {failure}"

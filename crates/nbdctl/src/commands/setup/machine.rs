@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use nbd_api::enrolment::NewMachine;
 use nbd_log::io::FileDisk;
-use nbd_model::{NodeName, Zone};
+use nbd_model::{ClusterMap, NodeName, Zone};
 use nbd_service::HostPort;
 use nbd_store::Identity;
 use serde::{Deserialize, Serialize};
@@ -255,7 +255,10 @@ impl Machine {
         )))
     }
 
-    pub(super) fn check_ports(&self) -> Result<(), Failure> {
+    /// Skips the ports that the services of this machine may have from an `earlier` run.
+    pub(super) fn check_ports(&self, earlier: Option<&Self>) -> Result<(), Failure> {
+        let own =
+            earlier.map(|it| [[it.nbd.port, it.http.port, it.api.port], it.node_ports].concat());
         let flags = ["--nbd", "--http", "--api", "--nbd-port", "--grpc-port", "--http-port"];
         let front = [self.nbd, self.http, self.api].map(|listener| self.listen_address(listener));
         let mut wanted = Vec::new();
@@ -266,6 +269,7 @@ impl Machine {
             let address = address.to_string().replace("[::]", "0.0.0.0");
             wanted.push((flag.to_owned(), address.parse::<HostPort>().context("invalid address")?));
         }
+        wanted.retain(|(_, address)| own.as_ref().is_none_or(|own| !own.contains(&address.port())));
         check_ports(&wanted).map_err(|error| {
             Failure::with_code(CONFLICT, &error)
                 .hint("stop the program that has the port, or give that flag another port")
@@ -294,10 +298,15 @@ impl Machine {
             return Err(Failure::new(CONFLICT, message)
                 .hint(format!("use --node {node}, or another --data-dir")));
         }
-        if stored_map(path)
-            .is_some_and(|map| map.removed.iter().any(|it| it.1 == identity.directory))
-        {
-            let message = format!("{} has the data of a removed node", path.display());
+        stored_map(path).map_or(Ok(()), |map| self.check_not_removed(&map))
+    }
+
+    /// Fails if `map` says that the node of the data directory has left the cluster.
+    pub(super) fn check_not_removed(&self, map: &ClusterMap) -> Result<(), Failure> {
+        let identity =
+            FileDisk::open(&self.data_dir).ok().and_then(|disk| Identity::peek(&disk).ok()?);
+        if identity.is_some_and(|own| map.removed.iter().any(|it| it.1 == own.directory)) {
+            let message = format!("{} has the data of a removed node", self.data_dir.display());
             return Err(Failure::new(CONFLICT, message).hint("give --data-dir an empty directory"));
         }
         Ok(())

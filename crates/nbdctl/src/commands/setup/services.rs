@@ -66,7 +66,7 @@ pub(super) fn start(
             start_units(machine, &services).await?;
             return finish(layout, machine, progress).await;
         }
-        machine.check_ports()?;
+        machine.check_ports(None)?;
         let welcome = async {
             serving(&services).await;
             finish(layout, machine, progress).await?;
