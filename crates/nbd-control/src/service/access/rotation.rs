@@ -17,6 +17,10 @@ impl Scope {
             return self.end_rotation().await;
         }
         let (step, (overview, mut behind)) = (seen.rotation_step(), self.survey(&seen).await);
+        let controls = || behind.iter().filter(|(it, _)| it.kind == ProcessKind::Control);
+        let keepers =
+            controls().filter(|it| it.1.as_ref().is_some_and(|it| !it.lacks_ca_keys)).count();
+        let is_only_key = keepers == 1 && controls().count() > 1;
         behind.retain(|(_, loaded)| is_behind(&seen, loaded.as_ref()));
         let mut missing =
             Vec::from_iter(seen.unrotated().iter().map(|(role, name)| format!("{role} {name}")));
@@ -25,6 +29,12 @@ impl Scope {
         }
         if !missing.is_empty() && order.force != Some(step) {
             return Ok(Rotation { step, missing });
+        }
+        if is_only_key && step == RotationStep::Trust {
+            return Err(ErrorResponse::conflict(
+                "only one control API has the next CA's key, and its loss would end all \
+                 renewals: start the others",
+            ));
         }
         check_majorities(&overview, |node, _| {
             behind.iter().any(|(it, _)| it.kind == ProcessKind::Node && it.name == node)
