@@ -55,11 +55,6 @@ struct Restart<'a> {
     ordered_in: Option<u64>,
 }
 
-enum Outcome {
-    Returned(Box<MachineProcesses>),
-    Refused(String),
-}
-
 pub(super) fn run(flags: &Flags, api_flags: &ApiFlags) -> Result<(), Failure> {
     let CommandContext { client, mut out } = CommandContext::new(api_flags)?;
     let status = settled_status(&client)?;
@@ -98,10 +93,7 @@ impl Restart<'_> {
         let started_at = Instant::now();
         let failure = loop {
             match self.advance() {
-                Ok(Outcome::Returned(after)) => return Ok(*after),
-                Ok(Outcome::Refused(why)) => {
-                    break Failure::new(CONFLICT, format!("{name} refuses to restart: {why}"));
-                }
+                Ok(after) => return Ok(after),
                 Err(failure) if failure.code() == NOT_ALLOWED => return Err(failure),
                 Err(failure) if started_at.elapsed() >= timeout.get() => {
                     break failure.note(format!("gave up on machine {name} after {timeout}"));
@@ -116,7 +108,7 @@ impl Restart<'_> {
     }
 
     /// Sends the order if it is due. The error says what the restart waits for.
-    fn advance(&mut self) -> Result<Outcome, Failure> {
+    fn advance(&mut self) -> Result<MachineProcesses, Failure> {
         let status = self.client.ask(&requests::restart_status())?;
         let name = &self.before.machine;
         let missing = |kind: &str| {
@@ -127,12 +119,14 @@ impl Restart<'_> {
         let Some(kind) = pending_process(self.before, now) else {
             return match status.blockers.first() {
                 Some(blocker) => Err(Failure::new(CONFLICT, blocker)),
-                None => Ok(Outcome::Returned(Box::new(now.clone()))),
+                None => Ok(now.clone()),
             };
         };
         match (self.ordered_in, &now.node, &now.refusal) {
             (Some(version), _, Some(why)) if status.map_version >= version => {
-                return Ok(Outcome::Refused(why.clone()));
+                // Under load, a voter can lag for a moment.
+                self.ordered_in = None;
+                return Err(Failure::new(CONFLICT, format!("{name} refuses to restart: {why}")));
             }
             (None, Some(node), _) => {
                 // The order of another command may be about to replace the remaining processes.
