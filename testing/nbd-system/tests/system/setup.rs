@@ -3,8 +3,13 @@
 mod access;
 mod bad_input;
 mod console;
+mod enrolment;
 mod killed;
+mod losses;
 mod machines;
+mod releases;
 mod restart;
+mod rotation;
 mod scenario;
 pub(crate) mod support;
+mod surroundings;
