@@ -5,9 +5,9 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::{Extension, Json};
-use nbd_api::ProblemType;
 use nbd_api::access::{AdoptCa, Certificates, ControlProcess, Revoked, RotateCa, Rotation};
 use nbd_api::enrolment::CaKeys;
+use nbd_api::{BalancerState, ProblemType};
 use nbd_model::cluster_map::is_loopback;
 use nbd_rpc::v1::Event;
 use nbd_service::HostPort;
@@ -15,6 +15,7 @@ use nbd_service::http::PeerCertificate;
 use nbd_service::workers::run_blocking;
 
 use super::input::{Body, Params, Segments};
+use crate::cluster::map::MAP_SHARD;
 use crate::overview::Overview;
 use crate::service::access::check_majorities;
 use crate::service::problem::ErrorResponse;
@@ -104,6 +105,7 @@ pub(super) async fn adopt(
         Ok(ca.for_adoption(addresses)?)
     });
     let (record, is_new) = (record.await?, api.access_record().is_none());
+    check_balancers(&api).await?;
     api.publish_access(record).await?;
     // From now on, commands on this machine must find that their record is a copy.
     let (ca, record) = (api.authority()?, api.managed_record()?);
@@ -116,6 +118,21 @@ pub(super) async fn adopt(
         ));
     }
     Ok(Json(certificates))
+}
+
+/// An earlier release cannot read a map with the record. It would miss all moves and revocations.
+async fn check_balancers(api: &Api) -> Result<(), ErrorResponse> {
+    let all = Overview::of(&api.cluster, [MAP_SHARD], api.list_deadline()).await.balancers();
+    all.iter()
+        .find(|it| {
+            it.state == BalancerState::Up && it.version.as_deref().is_none_or(|it| it == "0.1.0")
+        })
+        .map_or(Ok(()), |old| {
+            let name = &old.name;
+            Err(ErrorResponse::conflict(format!(
+                "the load balancer {name} runs an earlier release: upgrade all processes first"
+            )))
+        })
 }
 
 /// Where other machines reach this process: as the processes do for renewals, or as the caller has.

@@ -67,9 +67,13 @@ mod long {
         balancer.start();
         let [as_admin, as_web] =
             [&admin, &web].map(|dir| balancer.target().with_tls(Tls::open_client(dir).unwrap()));
-        let mut connection = as_admin.connect("vol1").unwrap();
         wait_for_output(&["balancer", "list"], "earlier");
-        run(&adopt, 0);
+        assert!(run(&adopt, 3).contains("load balancer earlier runs an earlier release"));
+        balancer.kill_9();
+        wait_for_output(&adopt, "");
+        balancer.start();
+        let mut connection = as_admin.connect("vol1").unwrap();
+        wait_for_output(&["balancer", "list"], " up");
         let errors = run(&["ca", "revoke", "web"], 4);
         assert!(errors.contains("not confirmed by") && errors.contains("earlier"), "{errors}");
         connection.write(0, &[7; 512]).unwrap();
