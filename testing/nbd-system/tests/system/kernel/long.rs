@@ -5,6 +5,7 @@
 mod csi;
 mod devices;
 mod docker;
+mod enrolled;
 
 use std::path::Path;
 use std::process::Command;
