@@ -66,7 +66,7 @@ pub struct Certificate {
     pub revoked_at: Option<Timestamp>,
     /// Whether this name has a newer certificate.
     pub superseded: bool,
-    /// The TLS directory of this name.
+    /// The TLS directory of this name. Empty if a shared record has it on another machine.
     pub directory: PathBuf,
 }
 
@@ -302,7 +302,14 @@ impl Authority {
         let (_lock, record) = self.lock()?;
         let mut all = Vec::new();
         for holder in &record.holders {
-            all.extend((0..holder.certificates.len()).map(|at| self.describe(holder, at)));
+            let directory = if self.is_here(&record, holder) {
+                self.directory_of(holder)
+            } else {
+                PathBuf::new()
+            };
+            let describe =
+                |at| Certificate { directory: directory.clone(), ..self.describe(holder, at) };
+            all.extend((0..holder.certificates.len()).map(describe));
         }
         Ok(all)
     }

@@ -140,6 +140,7 @@ fn a_local_renewal_enters_the_record_but_revives_no_name() {
     for (ca, is_revoked) in [(b, false), (c, true)] {
         let renewed = ca.renew(&[], &[], None).unwrap();
         assert_eq!(renewed.len(), 4);
+        assert_eq!(ca.list().unwrap().iter().filter(|it| it.directory.exists()).count(), 8);
         assert!(!ca.store_copy(&cluster.record).unwrap());
         ca.merge_into(&mut cluster.record).unwrap();
         assert!(ca.store_copy(&cluster.record).unwrap());
