@@ -50,7 +50,9 @@ pub(super) fn of_machine(
              on each:\n  nbdctl join {token}\n{console}\n"
         ));
     }
-    if is_new && progress.nodes.len() + 1 == usize::from(REPLICAS) {
+    // Machines that join at the same time have not seen each other before.
+    let nodes = || client.ask(&requests::nodes()).ok().map(|page| page.items.len());
+    if is_new && nodes() >= Some(usize::from(REPLICAS)) {
         wait_for_copies(&client);
     }
     let survives = match client.ask(&requests::health()).ok().and_then(|health| health.survives) {
