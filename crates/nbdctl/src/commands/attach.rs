@@ -305,6 +305,8 @@ async fn find(
             return Err(volume_ref::suggest_create(missing, volume).into());
         }
         Existence::Unlisted(_, missing) if attaches && !args.create => return Err(missing.into()),
+        // A client from `join` may not look volumes up. The NBD server's list has checked the name.
+        Existence::Unknown(_) if args.follows_cluster && !args.create => return Ok(None),
         Existence::Unlisted(why, _) | Existence::Unknown(why) => why,
     };
     eprintln!("cannot check whether volume {} exists: {why}", human::name(volume.as_str()));
