@@ -7,12 +7,14 @@ use std::{fs, thread};
 
 use nbd_api::MemberRole;
 use nbd_api::enrolment::{CreateInvitation, InvitationKind};
+use nbd_model::ClusterMap;
 
 use super::first_start::REPLICAS;
 use super::layout::Layout;
 use super::machine::Machine;
 use super::progress::{Progress, Stage};
 use crate::api::{ApiFlags, Client, Settings, requests};
+use crate::data_dir::stored_map;
 use crate::failure::Failure;
 use crate::{human, shell};
 
@@ -44,6 +46,7 @@ pub(super) fn of_machine(
         format!("Console: https://{api}/console (log in with `{nbdctl} token create admin me`)");
     let is_new = progress.stage < Stage::Finished;
     if is_new && progress.invitation.is_none() {
+        wait_for_registration(data_dir);
         let token = invite_machines(&client)?;
         return Ok(format!(
             "{place}\nIt keeps ONE copy until three machines have joined. Within 1 hour, run this \
@@ -97,6 +100,15 @@ fn invite_machines(client: &Client) -> Result<String, Failure> {
             Err(_) if began.elapsed() < INVITATION_TIMEOUT => thread::sleep(POLL_INTERVAL),
             Err(failure) => return Err(failure.hint("repeat this command to get the invitation")),
         }
+    }
+}
+
+/// Until the service has registered, the cluster takes its node for one with a `cluster.toml`.
+fn wait_for_registration(data_dir: &Path) {
+    let has_joined = |map: ClusterMap| map.nodes.values().all(|node| node.flags.has_joined);
+    let began = Instant::now();
+    while began.elapsed() < INVITATION_TIMEOUT && !stored_map(data_dir).is_some_and(has_joined) {
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
