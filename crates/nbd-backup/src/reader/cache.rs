@@ -8,6 +8,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tokio::task::unconstrained;
 
 use crate::error::catch_damage;
 use crate::limits::{
@@ -16,7 +17,7 @@ use crate::limits::{
 };
 use crate::map::{Index, Table, decode_page};
 use crate::pack::{Fetched, Span};
-use crate::piece::{Compressed, Piece, Role, blocking};
+use crate::piece::{Compressed, Piece, Role, blocking, joined};
 use crate::repository::VolumeStore;
 use crate::{Damage, Result};
 
@@ -70,13 +71,13 @@ impl Cache {
                 let _permit = transit.acquire_many(span.place.length.max(SPAN_COST_MIN)).await;
                 span.fetch(volume).await.map(Arc::new)
             };
-            let download = download.boxed().shared();
+            // The task owns the download, so it fails when the runtime of its call ends.
+            let download = unconstrained(tokio::spawn(download)).map(joined).boxed().shared();
             for (position, piece) in members.iter().enumerate() {
                 pieces.tickets.insert(*piece, Ticket { download: download.clone(), position });
                 pieces.weight += weight(piece);
             }
             pieces.downloads.push_back(members);
-            tokio::spawn(download);
         }
         let tickets = wanted.iter().map(|piece| pieces.tickets[piece].clone()).collect();
         pieces.shrink();
@@ -128,7 +129,7 @@ impl Ticket {
     }
 
     fn failed(&self) -> bool {
-        match self.download.peek() {
+        match self.download.clone().now_or_never() {
             Some(Ok(fetched)) => fetched[self.position].1.is_err(),
             Some(Err(_)) => true,
             None => false,
