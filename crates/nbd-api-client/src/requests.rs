@@ -5,8 +5,11 @@
 //! changes may not, unless their description says so.
 
 mod access;
+mod backups;
 mod cluster;
 mod nodes;
+mod projects;
+mod receivers;
 mod shards;
 mod snapshots;
 #[cfg(test)]
@@ -16,8 +19,11 @@ mod volumes;
 use nbd_api::Page;
 
 pub use self::access::*;
+pub use self::backups::*;
 pub use self::cluster::*;
 pub use self::nodes::*;
+pub use self::projects::*;
+pub use self::receivers::*;
 pub use self::shards::*;
 pub use self::snapshots::*;
 pub use self::volumes::*;

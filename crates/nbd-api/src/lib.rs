@@ -10,6 +10,8 @@
 //! - [`clone`]: the parents of volumes, and rollback.
 //! - [`changes`]: the ranges in which snapshots differ.
 //! - [`copies`]: the labels and ages of backups and standby copies.
+//! - [`repository`], [`job`]: the backups that the cluster makes itself.
+//! - [`receiver`]: notifications; [`project`]: quotas.
 //! - [`claims`]: the labels of deleted claims of Kubernetes.
 //! - [`fill`]: standbys and unfinished volumes.
 //! - [`certificate`]: the renewal of certificates.
@@ -41,11 +43,15 @@ pub mod copies;
 pub mod enrolment;
 pub mod fill;
 pub mod history;
+pub mod job;
 pub mod node;
 pub mod operation;
 pub mod page;
 pub mod placement;
 pub mod problem;
+pub mod project;
+pub mod receiver;
+pub mod repository;
 pub mod restart;
 pub mod session;
 pub mod settings;

@@ -1,7 +1,7 @@
 //! Long-running operations.
 //!
-//! Operations are not stored. The id describes the goal, so any control API process can derive an
-//! operation's state from the cluster.
+//! The id describes the goal, so any control API process can derive an operation's state from the
+//! cluster. Only backups and restores have a record, in the cluster map.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -22,6 +22,10 @@ pub enum OperationKind {
     Flatten,
     /// Moves all replicas away from a node, and takes it out of the cluster.
     Remove,
+    /// One run of a backup job.
+    Backup,
+    /// Restores a volume from a repository.
+    Restore,
 }
 
 /// The state of an operation.
@@ -69,7 +73,7 @@ pub struct Progress {
     pub done: u64,
     /// Total work, in `unit`.
     pub total: u64,
-    /// The unit of `done` and `total`: `bytes` or `shards`.
+    /// The unit of `done` and `total`: `bytes`, `shards` or `volumes`.
     pub unit: ProgressUnit,
     /// Estimated seconds remaining. Absent if unknown.
     pub seconds_left: Option<u64>,
@@ -79,10 +83,12 @@ pub struct Progress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ProgressUnit {
-    /// Bytes copied to a replica.
+    /// Bytes copied to a replica or a volume.
     Bytes,
     /// Shards that a drained node no longer leads.
     Shards,
+    /// Volumes that a job has tried.
+    Volumes,
 }
 
 /// A server-sent event in the stream of a watched operation.

@@ -56,6 +56,11 @@ impl RouteRule {
             | "/deleted-volumes/{id}/undelete"
             | "/cluster/addresses"
             | "/events"
+            | "/projects"
+            | "/repositories"
+            | "/repositories/{name}/backups"
+            | "/repositories/{name}/restores"
+            | "/repositories/{name}/volumes"
             | "/snapshots"
             | "/snapshots/{id}"
             | "/snapshots/{id}/changes"
@@ -66,10 +71,23 @@ impl RouteRule {
             | "/operations/{id}/events" => Some(Self::Project),
             "/certificates/renew" | "/ca/keys" => Some(Self::Process),
             "/ca" | "/enrol" => Some(Self::Open),
-            "/activity" | "/balancers" => Some(Self::Cluster),
+            "/activity"
+            | "/balancers"
+            | "/notifications/pause"
+            | "/projects/{name}"
+            | "/repositories/{name}" => Some(Self::Cluster),
             route => is_within(
                 route,
-                &["/ca", "/cluster", "/invitations", "/nodes", "/shards", "/tokens"],
+                &[
+                    "/ca",
+                    "/cluster",
+                    "/invitations",
+                    "/jobs",
+                    "/nodes",
+                    "/receivers",
+                    "/shards",
+                    "/tokens",
+                ],
             )
             .then_some(Self::Cluster),
         }

@@ -1,0 +1,84 @@
+//! The backup repositories that the cluster knows, their backups, and restores from them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::Timestamp;
+use crate::enrolment::Secret;
+
+/// A request to let the cluster use an existing repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AddRepository {
+    pub name: String,
+    /// `s3://BUCKET/PREFIX`, or an absolute path on the machines of the control APIs.
+    pub location: String,
+    /// The text of the key file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<Secret>,
+    /// The settings and credentials of S3 under the names of their variables, such as
+    /// `AWS_ENDPOINT_URL`. Variables that name a file are refused.
+    #[serde(default)]
+    pub variables: BTreeMap<String, Secret>,
+    /// The certificates, as PEM, of a private CA of the S3 server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_certificates: Option<String>,
+    /// Gives a known repository new credentials or a new location.
+    #[serde(default)]
+    pub replace: bool,
+}
+
+/// A repository, without its secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Repository {
+    pub name: String,
+    pub location: String,
+    /// The ID that is stored in the repository.
+    pub id: String,
+    /// The running control APIs that could open it at their last attempt.
+    pub reached_by: Vec<String>,
+    /// What the operator should know, such as why a control API cannot open it.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// The backups that a repository has under one volume name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackedUpVolume {
+    pub volume: String,
+    /// The time of the content of the newest backup.
+    pub last_backup: Timestamp,
+    /// The size of the volume in that backup.
+    pub size: u64,
+}
+
+/// One backup of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Backup {
+    pub id: String,
+    pub volume: String,
+    /// The time of its content.
+    pub taken: Timestamp,
+    /// The size of the volume.
+    pub size: u64,
+}
+
+/// A request to restore a volume. Without `at` and `backup`, the newest backup is used.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RestoreVolume {
+    /// The name of the volume in the repository.
+    pub volume: String,
+    /// The newest backup up to this time or day, as `nbdctl restore --at` takes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
+    /// The ID of a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
+    /// The name of the restored volume. Default: `volume`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_name: Option<String>,
+    /// Replaces an existing volume. A snapshot keeps its content.
+    #[serde(default)]
+    pub overwrite: bool,
+}
