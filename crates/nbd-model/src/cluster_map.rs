@@ -6,6 +6,7 @@
 mod access;
 mod copies;
 mod encoding;
+mod records;
 mod restart;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 pub use self::access::{ACCESS_BYTES_MAX, MapAccess};
 pub use self::copies::{REPLICAS_MAX, ShardCopies};
+pub use self::records::{MapRecord, RECORD_BYTES_MAX, RecordKind};
 pub use self::restart::{REFUSAL_BYTES_MAX, RestartOrder, RestartStage};
 use crate::cluster_id::ClusterId;
 use crate::ids::{NAME_BYTES_MAX, NodeName, ShardId, Term, Zone};
@@ -90,6 +92,8 @@ pub struct ClusterMap {
     pub access: Option<Arc<MapAccess>>,
     /// `None` before the first `nbdctl cluster restart`.
     pub restart: Option<Arc<RestartOrder>>,
+    /// Backups and notifications.
+    pub records: BTreeMap<RecordKind, Arc<MapRecord>>,
 }
 
 /// The settings that the map takes from `cluster.toml`, as long as a node has that file.

@@ -49,6 +49,8 @@ pub const RULES: [(&str, &[Role]); 25] = [
     ("Map/Register", &[Node]),
     ("Map/ReserveRecovery", &[Node]),
     ("Map/SetAccess", &[Node, Control]),
+    ("Map/SetRecord", &[Node, Control]),
+    ("Map/ReportControl", &[Node, Control]),
     ("Map", MANAGERS),
     ("Planner/Report", &[Node]),
     ("Planner", MANAGERS),

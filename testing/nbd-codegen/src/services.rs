@@ -17,6 +17,8 @@ const LATER_CALLS: [&str; 8] = [
     "BeginFill",
     "EndFill",
     "SetAccess",
+    "SetRecord",
+    "ReportControl",
     "OrderRestart",
     "AnswerRestart",
 ];

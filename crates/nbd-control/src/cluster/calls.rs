@@ -168,6 +168,8 @@ calls! { Map, map, to, address, require_upgrade:
     Idempotent order_restart(OrderRestartRequest) -> v1::MapChanged;
     Idempotent set_cluster(SetClusterRequest) -> v1::MapChanged;
     Idempotent set_access(SetAccessRequest) -> v1::SetAccessReply;
+    Idempotent set_record(SetRecordRequest) -> v1::SetAccessReply;
+    ReadOnly report_control(ReportControlRequest) -> v1::ReportControlReply;
     Idempotent set_node(SetNodeRequest) -> v1::MapChanged;
 }
 

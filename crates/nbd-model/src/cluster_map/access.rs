@@ -1,6 +1,6 @@
 //! The part of the map that says who may connect.
 
-/// Maximum size of the three texts together. The other half of the map is for nodes and shards.
+/// Maximum size of the three texts together.
 pub const ACCESS_BYTES_MAX: usize = super::MAP_BYTES_MAX / 2;
 
 /// The access record, and the files that follow from it. It holds no key and no secret.

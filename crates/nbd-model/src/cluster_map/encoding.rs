@@ -19,6 +19,7 @@
 //! 1, access:  | revision u64 | CA certificates | revocation lists | record |, each after a u32
 //! 2, restart: | machine | node, load balancer and control API, each u64 | expires, ms u64 |
 //!             | force u8 | stage u8 | reason of a refusal, as a name |
+//! 3, record:  | kind u8 | revision u64 | text, after a u32 |, once for each kind
 //! A name or zone: | length u8 | text |
 //! ```
 
@@ -28,7 +29,8 @@ use std::time::Duration;
 
 use super::{
     ACCESS_BYTES_MAX, ClusterMap, MAP_BYTES_MAX, MAP_SHARDS_MAX, MapAccess, MapNode, MapPolicy,
-    NODES_MAX, NodeFlags, Placement, RestartOrder, RestartStage, ShardCopies,
+    MapRecord, NODES_MAX, NodeFlags, Placement, RECORD_BYTES_MAX, RecordKind, RestartOrder,
+    RestartStage, ShardCopies,
 };
 use crate::cluster_id::ClusterId;
 use crate::ids::{NodeName, ShardId, Zone};
@@ -45,6 +47,7 @@ const NAMES_MAX: usize = 4 * NODES_MAX;
 
 const ACCESS_TAG: u8 = 1;
 const RESTART_TAG: u8 = 2;
+const RECORD_TAG: u8 = 3;
 
 type NodeLists = BTreeMap<ShardId, Vec<NodeName>>;
 
@@ -77,7 +80,8 @@ impl ClusterMap {
         put_count(&mut out, names.len(), NAMES_MAX)?;
         names.iter().try_for_each(|name| put_name(&mut out, name.as_str()))?;
         lists.iter().try_for_each(|lists| put_lists(&mut out, lists, &names))?;
-        let has_sections = self.access.is_some() || self.restart.is_some();
+        let has_sections =
+            self.access.is_some() || self.restart.is_some() || !self.records.is_empty();
         let has_copies = has_sections || self.replicas != 0 || !self.copies.is_empty();
         let has_keep_deleted = has_copies || !self.keep_deleted.is_zero();
         if self.next_shard != 0 || has_keep_deleted {
@@ -103,6 +107,11 @@ impl ClusterMap {
         }
         if let Some(order) = &self.restart {
             put_restart(&mut out, order)?;
+        }
+        for (kind, record) in &self.records {
+            out.extend([RECORD_TAG, *kind as u8]);
+            out.extend(record.revision.to_le_bytes());
+            put_text(&mut out, &record.text, RECORD_BYTES_MAX)?;
         }
         (out.len() <= MAP_BYTES_MAX).then_some(out)
     }
@@ -153,6 +162,11 @@ impl ClusterMap {
             match tag {
                 ACCESS_TAG => map.access = Some(take_access(rest)?.into()),
                 RESTART_TAG => map.restart = Some(take_restart(rest)?.into()),
+                RECORD_TAG => {
+                    let kind = RecordKind::from_number(rest.u8()?.into())?;
+                    let record = MapRecord { revision: rest.u64()?, text: take_text(rest)? };
+                    map.records.insert(kind, record.into());
+                }
                 _ => return None,
             }
         }
@@ -185,25 +199,28 @@ fn put_access(out: &mut Vec<u8>, access: &MapAccess) -> Option<()> {
     let texts = [&access.ca_certificates, &access.revocation_lists, &access.record];
     out.push(ACCESS_TAG);
     out.extend(access.revision.to_le_bytes());
-    for text in texts {
-        out.extend(u32::try_from(text.len()).ok()?.to_le_bytes());
-        out.extend(text.as_bytes());
-    }
+    texts.iter().try_for_each(|text| put_text(out, text, ACCESS_BYTES_MAX))?;
     (texts.iter().map(|text| text.len()).sum::<usize>() <= ACCESS_BYTES_MAX).then_some(())
 }
 
 fn take_access(rest: &mut Input<'_>) -> Option<MapAccess> {
-    let revision = rest.u64()?;
-    let mut text = || {
-        let len = rest.u32()?.try_into().ok()?;
-        Some(str::from_utf8(rest.take(len)?).ok()?.to_owned())
-    };
     Some(MapAccess {
-        revision,
-        ca_certificates: text()?,
-        revocation_lists: text()?,
-        record: text()?,
+        revision: rest.u64()?,
+        ca_certificates: take_text(rest)?,
+        revocation_lists: take_text(rest)?,
+        record: take_text(rest)?,
     })
+}
+
+fn put_text(out: &mut Vec<u8>, text: &str, max: usize) -> Option<()> {
+    out.extend(u32::try_from(text.len()).ok()?.to_le_bytes());
+    out.extend(text.as_bytes());
+    (text.len() <= max).then_some(())
+}
+
+fn take_text(rest: &mut Input<'_>) -> Option<String> {
+    let len = rest.u32()?.try_into().ok()?;
+    Some(str::from_utf8(rest.take(len)?).ok()?.to_owned())
 }
 
 fn put_restart(out: &mut Vec<u8>, order: &RestartOrder) -> Option<()> {

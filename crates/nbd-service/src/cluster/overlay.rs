@@ -119,6 +119,8 @@ impl ClusterConfig {
             // The record would send new machines and clients to the original.
             map.access = None;
             map.restart = None;
+            // The copy would prune the original's backups, and send its heartbeats.
+            map.records.clear();
             map.nodes.retain(|name, node| {
                 node.flags.has_joined = false;
                 self.node(name).map(|listed| node.addresses = listed.addresses.to_text()).is_some()

@@ -1,0 +1,1 @@
+//! Reports the problems of a cluster by webhook and mail.
