@@ -56,6 +56,8 @@ pub(crate) struct Overview {
     pub(crate) plan: Option<Plan>,
     /// `None` unless the map has an access record, and the control APIs were asked.
     pub(crate) access: Option<AccessView>,
+    /// The warnings about jobs, repositories and receivers.
+    pub(crate) of_records: Vec<nbd_api::HealthWarning>,
     pub(crate) own_configuration: OwnConfiguration,
     pub(crate) own_tls: Option<v1::TlsStatus>,
     pub(crate) token_file_error: Option<String>,

@@ -5,6 +5,9 @@
 //! - [`volumes`], [`snapshots`], [`export_name`], [`operations`]: find these for a caller.
 //! - [`redirects`]: follows and changes the names that lead to another shard.
 //! - [`access`]: the certificates, tokens and invitations in the cluster map.
+//! - [`records`]: the repositories, jobs, restores and receivers in the map.
+//! - [`peers`]: the other control APIs, and who does which work.
+//! - [`health`]: all that is wrong in the cluster.
 //! - [`events`]: records changes.
 //! - [`idempotency`]: keys for retries.
 //! - [`views`]: conversions to the types of the API.
@@ -13,9 +16,12 @@
 pub(crate) mod access;
 pub(crate) mod events;
 pub(crate) mod export_name;
+pub(crate) mod health;
 pub(crate) mod idempotency;
 pub(crate) mod operations;
+pub(crate) mod peers;
 pub(crate) mod problem;
+pub(crate) mod records;
 pub(crate) mod redirects;
 pub(crate) mod scope;
 pub(crate) mod snapshots;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 pub use self::access::{ACCESS_BYTES_MAX, MapAccess};
 pub use self::copies::{REPLICAS_MAX, ShardCopies};
-pub use self::records::{MapRecord, RECORD_BYTES_MAX, RecordKind};
+pub use self::records::{CONTROL_SILENCE_MAX, MapRecord, RECORD_BYTES_MAX, RecordKind};
 pub use self::restart::{REFUSAL_BYTES_MAX, RestartOrder, RestartStage};
 use crate::cluster_id::ClusterId;
 use crate::ids::{NAME_BYTES_MAX, NodeName, ShardId, Term, Zone};

@@ -6,11 +6,13 @@
 //! - [`census`]: asks all shards for their members.
 //! - [`service`]: the gRPC service `Map`. [`admission`] decides which nodes may register.
 //! - [`registration`]: keeps this node's own entry current.
+//! - [`controls`]: the running control APIs and their leases.
 //! - [`restart`]: restarts one machine at a time.
 //! - [`upkeep`]: follows and stores the map.
 
 mod admission;
 mod census;
+mod controls;
 mod editor;
 pub(crate) mod joining;
 mod leader_link;

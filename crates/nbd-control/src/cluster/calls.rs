@@ -169,6 +169,7 @@ calls! { Map, map, to, address, require_upgrade:
     Idempotent set_cluster(SetClusterRequest) -> v1::MapChanged;
     Idempotent set_access(SetAccessRequest) -> v1::SetAccessReply;
     Idempotent set_record(SetRecordRequest) -> v1::SetAccessReply;
+    /// The next report corrects one that arrives late.
     ReadOnly report_control(ReportControlRequest) -> v1::ReportControlReply;
     Idempotent set_node(SetNodeRequest) -> v1::MapChanged;
 }

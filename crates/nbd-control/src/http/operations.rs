@@ -6,7 +6,9 @@ use std::sync::Arc;
 use axum::Json;
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
-use nbd_api::{Operation, OperationEvent, OperationEventKind, OperationState, Page, ProblemType};
+use nbd_api::{
+    Operation, OperationEvent, OperationEventKind, OperationKind, OperationState, Page, ProblemType,
+};
 use nbd_service::tasks;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -19,13 +21,14 @@ use crate::limits::{STREAM_KEEPALIVE, STREAMS_MAX, WATCH_INTERVAL};
 use crate::metrics::OpenStream;
 use crate::operations::OperationId;
 use crate::overview::Overview;
-use crate::service::operations::fetch_operation;
+use crate::service::operations::{fetch_operation, find_operation, recorded};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
+use crate::{jobs, restores};
 
 /// List operations
 ///
-/// Lists the running operations. A project sees only the flattens of its volumes.
+/// Lists the running operations. A project sees only the flattens and restores of its volumes.
 #[utoipa::path(
     get, path = "/operations", tag = "operations", operation_id = "listOperations",
     responses((status = 200, description = "The running operations.", body = Page<Operation>))
@@ -41,13 +44,13 @@ pub(super) async fn list(
         Ok(OperationId::Flatten { volume }) => api.caller.manages(&volume),
         _ => api.caller.project.is_none(),
     });
+    items.extend(recorded(&api).filter(|it| it.state == OperationState::Running));
     Ok(Json(Page { items, next: None, missing_shards }))
 }
 
 /// Show an operation
 ///
-/// Operations are not stored. Their state is derived from the cluster, so finished operations can
-/// be shown too.
+/// Finished operations can be shown too. The cluster remembers only recent backups and restores.
 #[utoipa::path(
     get, path = "/operations/{id}", tag = "operations", operation_id = "getOperation",
     params(("id" = String, Path, description = "The operation's id.")),
@@ -59,7 +62,7 @@ pub(super) async fn get(
     params: Params,
 ) -> Result<Json<Operation>, ErrorResponse> {
     params.none()?;
-    Ok(Json(fetch_operation(&api, &id).await?.1))
+    Ok(Json(find_operation(&api, &id).await?))
 }
 
 /// Cancel an operation
@@ -77,27 +80,37 @@ pub(super) async fn cancel(
     params: Params,
 ) -> Result<Json<Operation>, ErrorResponse> {
     params.none()?;
-    let (id, operation) = fetch_operation(&api, &text).await?;
+    let operation = find_operation(&api, &text).await?;
     if !operation.cancellable {
         let detail = format!("the operation cannot be cancelled: {}", operation.message);
         return Err(ErrorResponse::conflict(detail));
     }
+    match operation.kind {
+        OperationKind::Backup => jobs::cancel(&api, &text).await?,
+        OperationKind::Restore => restores::cancel(&api, &text).await?,
+        _ => undo(&api, &fetch_operation(&api, &text).await?.0).await?,
+    }
+    let message = format!("cancelled operation {}", operation.id);
+    api.record(nbd_rpc::v1::Event::new("operation_cancelled", message));
+    Ok(Json(find_operation(&api, &text).await?))
+}
+
+async fn undo(api: &Scope, id: &OperationId) -> Result<(), ErrorResponse> {
     let time = api.cluster.deadline();
-    match &id {
+    match id {
         OperationId::Add { shard, replica } => {
             remove(&api.cluster, *shard, *replica, None, time).await?;
         }
         OperationId::Replace { shard, old, new } => {
             remove(&api.cluster, *shard, *new, Some(*old), time).await?;
         }
-        OperationId::Drain { node } => clear_cordon(&api, node).await?,
-        OperationId::Remove { node } => set_leaving(&api, node, false).await?,
+        OperationId::Drain { node } => clear_cordon(api, node).await?,
+        OperationId::Remove { node } => set_leaving(api, node, false).await?,
         OperationId::Resync { .. } | OperationId::Flatten { .. } => {
             return Err(ErrorResponse::conflict("a resync or a flatten cannot be cancelled"));
         }
     }
-    api.record(nbd_rpc::v1::Event::new("operation_cancelled", format!("cancelled operation {id}")));
-    Ok(Json(fetch_operation(&api, &text).await?.1))
+    Ok(())
 }
 
 /// Watch an operation
@@ -121,7 +134,7 @@ pub(super) async fn events(
         let detail = format!("{STREAMS_MAX} operations are being watched already");
         return Err(ErrorResponse::unavailable(detail));
     };
-    let (_, first) = fetch_operation(&api, &id).await?;
+    let first = find_operation(&api, &id).await?;
     let (events, stream) = mpsc::channel(1);
     let stop = api.shutdown.token();
     tasks::spawn(async move {
@@ -147,9 +160,9 @@ async fn watch(api: &Scope, id: &str, mut operation: Operation, events: &Events)
     }
     while operation.state == OperationState::Running {
         tokio::time::sleep(WATCH_INTERVAL).await;
-        let is_open = match fetch_operation(api, id).await {
-            Ok((_, now)) if now == operation && !unreachable => true,
-            Ok((_, now)) => {
+        let is_open = match find_operation(api, id).await {
+            Ok(now) if now == operation && !unreachable => true,
+            Ok(now) => {
                 operation = now;
                 unreachable = false;
                 send(events, OperationEventKind::Operation, &operation).await

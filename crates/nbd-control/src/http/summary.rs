@@ -1,7 +1,6 @@
 //! Handlers for `/cluster` and `/health`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
@@ -9,7 +8,7 @@ use axum::http::StatusCode;
 use nbd_api::{Cluster, ClusterHealth, HealthStatus};
 
 use super::input::Params;
-use crate::overview::{AccessView, Overview};
+use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 
@@ -107,28 +106,7 @@ pub(super) async fn cluster_health(
     params: Params,
 ) -> Result<Json<ClusterHealth>, ErrorResponse> {
     params.none()?;
-    let mut overview = survey(&api, api.list_deadline()).await;
-    overview.ask_families(&api.cluster).await;
-    Ok(Json(overview.health()))
-}
-
-/// Collects all that health needs. The control APIs are asked at the same time as the nodes, so
-/// a dead machine delays the answer only once.
-pub(super) async fn survey(api: &Api, time: Duration) -> Overview {
-    let (overview, access) = tokio::join!(Overview::with_plan(&api.cluster, time), access(api));
-    let mut overview = overview.with_own_files(&api.cluster, api.tokens.as_ref());
-    let recorded = api.access_record().map(|record| record.tokens()).unwrap_or_default();
-    overview.has_project_tokens |= recorded.iter().any(|token| token.project.is_some());
-    Overview { access, lacks_token_file: !api.uses_tokens(), ..overview }
-}
-
-async fn access(api: &Api) -> Option<AccessView> {
-    let record = api.access_record()?;
-    Some(AccessView {
-        revocation_number: record.revocation_number(),
-        rotation: record.rotation_step(),
-        machines: api.control_processes().await,
-    })
+    Ok(Json(api.cluster_health().await))
 }
 
 /// Returns 200 if every shard has a reachable leader, and otherwise 503 with details for each

@@ -41,6 +41,7 @@ impl Overview {
         warnings.extend(access::warnings(self));
         warnings.extend(projects::warnings(self));
         warnings.extend(schedules::warnings(self));
+        warnings.extend(self.of_records.iter().cloned());
         warnings.extend(copies::warnings(self));
         warnings.extend(copies::incomplete(self));
         warnings.extend(configuration::stale_contacts(self));

@@ -1,5 +1,10 @@
 //! The parts of the map that only control APIs read.
 
+use std::time::Duration;
+
+/// A control API that is silent for this long loses its leases.
+pub const CONTROL_SILENCE_MAX: Duration = Duration::from_secs(10);
+
 /// Maximum size of one record. All records together take at most a quarter of the map.
 pub const RECORD_BYTES_MAX: usize = super::MAP_BYTES_MAX / 4 / RecordKind::ALL.len();
 

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use nbd_front::check_default_size;
 use nbd_map::WAIT_MAX;
-use nbd_model::cluster_map::{KEEP_DELETED_MAX, MAP_BYTES_MAX, MapAccess, REPLICAS_MAX};
+use nbd_model::cluster_map::{
+    KEEP_DELETED_MAX, MAP_BYTES_MAX, MapAccess, MapRecord, REPLICAS_MAX, RecordKind,
+};
 use nbd_model::{
     ClusterMap, FormatLevel, MapNode, NodeFlags, Placement, ReplicaRegistration, ShardId, Zone,
 };
@@ -15,13 +17,15 @@ use nbd_rpc::v1::map_client::MapClient;
 use nbd_rpc::v1::map_server::{Map, MapServer};
 use nbd_rpc::{CallRefusal, Credentials, reason, v1};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, NodeAddresses, VolumePolicy};
-use tokio::time::timeout;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
 use super::admission::{Refusal, entry_for};
 use super::census::Census;
+use super::controls::Controls;
 use super::editor::not_leader;
 use super::restart::orders;
 use super::{MapEditor, no_map};
@@ -37,12 +41,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 #[derive(Debug)]
 struct MapService {
     editor: MapEditor,
+    /// A leaf lock.
+    controls: Mutex<Controls>,
     /// Ends the waiting calls, which would delay the node's stop.
     stop: CancellationToken,
 }
 
 pub(crate) fn server(editor: MapEditor, stop: CancellationToken) -> MapServer {
-    MapServer::new(MapService { editor, stop }).max_decoding_message_size(MAP_BYTES_MAX)
+    MapServer::new(MapService { editor, controls: Mutex::default(), stop })
+        .max_decoding_message_size(MAP_BYTES_MAX)
 }
 
 impl MapService {
@@ -274,6 +281,58 @@ impl Map for MapService {
         });
         let version = updated.await?;
         Ok(Response::new(v1::SetAccessReply { version, is_accepted }))
+    }
+
+    async fn set_record(
+        &self,
+        request: Request<v1::SetRecordRequest>,
+    ) -> Result<Response<v1::SetAccessReply>, Status> {
+        let message = request.into_inner();
+        if !self.editor.is_local(message.to.as_ref())? {
+            let forward = |channel, to| {
+                let request = v1::SetRecordRequest { to: Some(to), ..message.clone() };
+                async move { MapClient::new(channel).set_record(request).await }
+            };
+            return self.editor.call_leader(forward).await;
+        }
+        let v1::SetRecordRequest { kind, expected, revision, text, .. } = message;
+        let kind = RecordKind::from_number(kind).ok_or(CallRefusal::Malformed("unknown record"))?;
+        let mut is_accepted = false;
+        let updated = self.editor.update(|map| {
+            let present = map.records.get(&kind).map_or(0, |record| record.revision);
+            if present == 0 && !self.editor.has_level(FormatLevel::HEALING) {
+                return Err(Status::failed_precondition(format!(
+                    "{} need format level {}: run `nbdctl cluster upgrade`",
+                    kind.as_str(),
+                    FormatLevel::HEALING
+                )));
+            }
+            is_accepted = present == expected || present == revision;
+            if is_accepted && present != revision {
+                map.records.insert(kind, MapRecord { revision, text }.into());
+            }
+            Ok(())
+        });
+        let version = updated.await?;
+        Ok(Response::new(v1::SetAccessReply { version, is_accepted }))
+    }
+
+    async fn report_control(
+        &self,
+        request: Request<v1::ReportControlRequest>,
+    ) -> Result<Response<v1::ReportControlReply>, Status> {
+        let message = request.into_inner();
+        if !self.editor.is_local(message.to.as_ref())? {
+            let forward = |channel, to| {
+                let request = v1::ReportControlRequest { to: Some(to), ..message.clone() };
+                async move { MapClient::new(channel).report_control(request).await }
+            };
+            return self.editor.call_leader(forward).await;
+        }
+        let term = self.editor.leading().ok_or_else(not_leader)?.status().term;
+        let reply = self.controls.lock().report(message, term, Instant::now())?;
+        let map_version = self.editor.live.map_version();
+        Ok(Response::new(v1::ReportControlReply { map_version, ..reply }))
     }
 
     async fn order_restart(

@@ -8,6 +8,7 @@ use nbd_console::Frame;
 use crate::http::summary;
 use crate::limits::OVERVIEW_DEADLINE;
 use crate::overview::Overview;
+use crate::service::health;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 
@@ -16,7 +17,7 @@ pub(super) type Answer = Result<Response, ErrorResponse>;
 /// Asks all shards and nodes. The cost does not depend on the number of volumes.
 pub(super) async fn survey(api: &Api) -> Overview {
     let time = api.list_deadline().min(OVERVIEW_DEADLINE);
-    summary::survey(api, time).await
+    health::survey(api, time).await
 }
 
 /// Adds the cluster's health to the header of a page.

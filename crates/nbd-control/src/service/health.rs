@@ -1,0 +1,41 @@
+//! The health of the cluster, for requests and for notifications.
+
+use std::time::Duration;
+
+use nbd_api::ClusterHealth;
+
+use super::sealing;
+use super::state::Api;
+use crate::overview::{AccessView, Overview};
+use crate::{jobs, notifications, repositories};
+
+impl Api {
+    pub(crate) async fn cluster_health(&self) -> ClusterHealth {
+        let mut overview = survey(self, self.list_deadline()).await;
+        overview.ask_families(&self.cluster).await;
+        overview.health()
+    }
+}
+
+/// Collects all that health needs. The control APIs are asked at the same time as the nodes, so
+/// a dead machine delays the answer only once.
+pub(crate) async fn survey(api: &Api, time: Duration) -> Overview {
+    let (overview, access) = tokio::join!(Overview::with_plan(&api.cluster, time), access(api));
+    let mut overview = overview.with_own_files(&api.cluster, api.tokens.as_ref());
+    let recorded = api.access_record().map(|record| record.tokens()).unwrap_or_default();
+    overview.has_project_tokens |= recorded.iter().any(|token| token.project.is_some());
+    let sources =
+        [jobs::warnings, repositories::warnings, notifications::warnings, sealing::warnings];
+    overview.of_records.extend(sources.iter().flat_map(|warnings| warnings(api)));
+    overview.of_records.extend(api.records.warnings());
+    Overview { access, lacks_token_file: !api.uses_tokens(), ..overview }
+}
+
+async fn access(api: &Api) -> Option<AccessView> {
+    let record = api.access_record()?;
+    Some(AccessView {
+        revocation_number: record.revocation_number(),
+        rotation: record.rotation_step(),
+        machines: api.control_processes().await,
+    })
+}
