@@ -54,7 +54,7 @@
 //! | 29 FlattenVolume | 0 | yes | 0 | |
 //! | 30 SetRedirect, 31 RemoveRedirect | 0 | the clone | 0 | name of the clone |
 //! | 32 ConfirmClone, 33 DiscardClone | 0 | the clone | 0 | name of the clone |
-//! | 34 LimitVolume | 0 | yes | offset = now in ms | see `volume_limits` |
+//! | 34 LimitVolume | 0 | yes | now in ms, setter | see `volume_limits` |
 //! | 35 SetMap | 0 | 0 | length = expected version | the cluster map |
 //! | 36 BeginMove | seq = reason | 0 | old replica, new replica | see `moves` |
 //! | 37 SplitShard | seq = 1 if it was lost | 0 | first hash, new shard | see `split` |
@@ -115,7 +115,7 @@ pub use self::snapshot::{
 };
 pub use self::split::{SplitOrder, encode_finish_split};
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
-pub use self::volume_limits::encode_limit_volume;
+pub use self::volume_limits::{encode_limit_volume, encode_limit_volume_as};
 pub use self::writer::{
     WriterClaim, encode_fence, encode_hold_right, encode_open_reader, encode_open_writer,
 };
@@ -169,7 +169,8 @@ impl CommandHeader {
     /// check it. Replay must give the same result, so the check starts with level 4.
     #[must_use]
     pub const fn is_allowed_at(&self, level: FormatLevel) -> bool {
-        if self.kind as u8 >= CommandKind::BeginFill as u8 {
+        let has_setter = matches!(self.kind, CommandKind::LimitVolume) && self.length != 0;
+        if self.kind as u8 >= CommandKind::BeginFill as u8 || has_setter {
             return FormatLevel::HEALING.check(level).is_ok();
         }
         if self.kind as u8 >= CommandKind::LimitVolume as u8 {

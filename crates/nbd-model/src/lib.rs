@@ -98,5 +98,5 @@ pub use shard_map::{ShardMap, ShardMapError};
 pub use snapshot::{SnapshotInfo, is_new_volume_name, is_snapshot_name};
 pub use snapshot_name::SnapshotName;
 pub use timeline::Timeline;
-pub use volume_limits::{InvalidLimit, LimitsChange, VolumeLimits};
+pub use volume_limits::{InvalidLimit, LimitSetter, LimitsChange, VolumeLimits};
 pub use writer::{Access, InvalidWriterId, WriteRight, WriterId};

@@ -43,6 +43,8 @@ pub struct VolumeInfo {
     pub schedule: Schedule,
     /// How fast the clients may be. A rollback keeps the limits, and a clone begins without any.
     pub limits: VolumeLimits,
+    /// The limits that an admin of the whole cluster has set. A project stays within them.
+    pub ceilings: VolumeLimits,
     /// The id under which the chunks are stored. Equals `id` until the first rollback.
     pub branch: VolumeId,
     /// The snapshot from which the volume inherits the chunks that it has not changed.
@@ -97,6 +99,7 @@ impl VolumeInfo {
             right: WriteRight::NONE,
             schedule: Schedule::NONE,
             limits: VolumeLimits::NONE,
+            ceilings: VolumeLimits::NONE,
             branch: id,
             parent: None,
             has_inherited: false,

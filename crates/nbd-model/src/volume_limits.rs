@@ -36,6 +36,16 @@ impl VolumeLimits {
     }
 }
 
+/// Who changes a limit. The number is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum LimitSetter {
+    /// An admin of the whole cluster. The new limits also become the ceilings of the volume.
+    Cluster = 1,
+    /// An admin of a project. A change that exceeds a ceiling has no effect.
+    Project = 2,
+}
+
 /// New values for some of the [`VolumeLimits`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LimitsChange {
@@ -66,6 +76,14 @@ impl LimitsChange {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether the change removes a limit that `ceilings` has, or sets a higher one.
+    #[must_use]
+    pub fn exceeds(self, ceilings: VolumeLimits) -> bool {
+        let exceeds = |new, ceiling| ceiling != 0 && !(1..=ceiling).contains(&new);
+        let new = self.applied_to(ceilings);
+        exceeds(new.iops, ceilings.iops) || exceeds(new.bandwidth, ceilings.bandwidth)
     }
 
     /// The limits after this change.

@@ -154,9 +154,14 @@ async fn set_limits(
     LimitsChange { iops, bandwidth }: LimitsChange,
     deadline: Deadline,
 ) -> Result<Option<v1::Volume>, ErrorResponse> {
+    let (now_ms, by_project) = (now_ms(), api.caller.project.is_some());
     let request =
-        v1::LimitVolumeRequest { target: None, volume, iops, bandwidth, now_ms: now_ms() };
-    Ok(api.cluster.limit_volume(shard, deadline.left(), request).await?.volume)
+        v1::LimitVolumeRequest { target: None, volume, iops, bandwidth, now_ms, by_project };
+    let reply = api.cluster.limit_volume(shard, deadline.left(), request).await?;
+    if !reply.refusal.is_empty() {
+        return Err(ErrorResponse::new(ProblemType::Forbidden, reply.refusal));
+    }
+    Ok(reply.volume)
 }
 
 pub(super) async fn set_schedule(

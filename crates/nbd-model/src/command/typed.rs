@@ -112,6 +112,8 @@ pub enum Command<'a> {
         volume: VolumeId,
         /// The new limits.
         change: LimitsChange,
+        /// `None` below format level 7.
+        setter: Option<crate::LimitSetter>,
         /// The modification time, in milliseconds since the Unix epoch.
         now_ms: u64,
     },
@@ -368,6 +370,7 @@ impl DecodedCommand {
             CommandKind::LimitVolume => Command::LimitVolume {
                 volume,
                 change: super::volume_limits::decode_change(body)?,
+                setter: super::volume_limits::decode_setter(length),
                 now_ms: offset,
             },
             CommandKind::UpdateSnapshot => Command::UpdateSnapshot {

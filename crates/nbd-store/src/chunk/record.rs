@@ -31,6 +31,7 @@
 //! tag 9, if the volume was deleted: | kept until, ms u64 |
 //! tag 10, if the volume is a standby or unfinished: | fill |
 //! tag 11, after the end of a fill: | its writer ID u128 |
+//! tag 12 has the ceilings of the limits, as tag 6
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52
@@ -72,6 +73,7 @@ const TAG_WANTED: u8 = 8;
 const TAG_KEPT: u8 = 9;
 const TAG_FILL: u8 = 10;
 const TAG_LAST_FILLER: u8 = 11;
+const TAG_CEILINGS: u8 = 12;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     let mut crc = Crc32c::new();
@@ -175,7 +177,10 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     let VolumeInfo { created_ms, modified_ms, key, fingerprint, labels, .. } = info;
     let has_numbers = (*created_ms, *modified_ms, *key, *fingerprint) != (0, 0, 0, 0);
     let has_right = info.right != WriteRight::NONE;
-    let later = [encode_naming(info), encode_fill(info)].concat();
+    let mut later = [encode_naming(info), encode_fill(info)].concat();
+    if info.ceilings != VolumeLimits::NONE {
+        put_field(&mut later, TAG_CEILINGS, &info.ceilings.to_bytes());
+    }
     if has_numbers
         || !labels.is_empty()
         || has_right
@@ -345,6 +350,9 @@ pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
     }
     decode_naming(&mut rest, &mut info)?;
     decode_fill(&mut rest, &mut info)?;
+    if let Some(ceilings) = take_field(&mut rest, TAG_CEILINGS) {
+        info.ceilings = VolumeLimits::from_bytes(ceilings)?;
+    }
     rest.0.is_empty().then_some(info)
 }
 

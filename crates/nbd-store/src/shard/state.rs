@@ -227,8 +227,8 @@ impl ShardState {
             Command::NameVolume(naming) => {
                 self.name_volume(&naming).unwrap_or_else(Outcome::Rejected)
             }
-            Command::LimitVolume { volume, change, now_ms } => {
-                metadata.limit_volume(volume, change, now_ms)
+            Command::LimitVolume { volume, change, setter, now_ms } => {
+                metadata.limit_volume(volume, change, setter, now_ms)
             }
             Command::ConfigureVolume { volume, schedule, now_ms } => {
                 metadata.configure_volume(volume, schedule, now_ms)

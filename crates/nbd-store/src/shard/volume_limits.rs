@@ -1,6 +1,8 @@
 //! The limits of volumes: the effect of their command, and the leader's query.
 
-use nbd_model::{LimitsChange, Outcome, Rejection, VolumeId, VolumeInfo, VolumeLimits};
+use nbd_model::{
+    LimitSetter, LimitsChange, Outcome, Rejection, VolumeId, VolumeInfo, VolumeLimits,
+};
 
 use super::reader::ShardReader;
 use super::state::Metadata;
@@ -10,9 +12,15 @@ impl Metadata {
         &mut self,
         id: VolumeId,
         change: LimitsChange,
+        setter: Option<LimitSetter>,
         now_ms: u64,
     ) -> Outcome {
         let change = |volume: &mut VolumeInfo| {
+            match setter {
+                Some(LimitSetter::Cluster) => volume.ceilings = change.applied_to(volume.ceilings),
+                Some(LimitSetter::Project) if change.exceeds(volume.ceilings) => return,
+                _ => {}
+            }
             let limits = change.applied_to(volume.limits);
             if volume.limits != limits {
                 (volume.limits, volume.modified_ms) = (limits, now_ms);

@@ -178,3 +178,22 @@ fn a_token_manages_its_project_and_clones_what_it_may_read() {
         site.run("billing", &line);
     }
 }
+
+#[test]
+fn a_project_lifts_only_its_own_limits() {
+    let site = Site::start();
+    site.run("root", "cluster upgrade --yes");
+    site.run("shop", "volume create shop/db --iops 900");
+    site.run("shop", "volume set shop/db --iops 0");
+    site.run("root", "volume set shop/db --iops 500");
+    site.run("shop", "volume rename shop/db shop/new");
+    for iops in [0, 501] {
+        let refusal = site.exits("shop", &format!("volume set shop/new --iops {iops}"), 5);
+        assert!(refusal.contains("limited this volume to 500 IOPS"), "{refusal}");
+    }
+    assert_eq!(site.get("shop", "/volumes/shop%2Fnew").json()["iops_limit"], 500);
+    site.run("shop", "volume set shop/new --iops 100 --bandwidth 1GiB");
+    site.run("shop", "volume set shop/new --iops 500 --bandwidth 0");
+    site.run("root", "volume set shop/new --iops 0");
+    site.run("shop", "volume set shop/new --iops 900");
+}
