@@ -82,6 +82,9 @@ pub struct ClusterHealth {
     /// `replicas`, and while a shard is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub survives: Option<String>,
+    /// Number of volumes without the label of a backup, in the reachable shards. Absent if it is 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub never_backed_up: Option<u64>,
 }
 
 impl ClusterHealth {

@@ -46,7 +46,7 @@ pub struct CopyAges {
     pub kind: CopyKind,
     /// Number of volumes that have such a copy, in the reachable shards.
     pub volumes: u64,
-    /// Number of those whose next copy is overdue.
+    /// Number of volumes whose first or next copy is overdue.
     pub overdue: u64,
     /// Up to 100 volumes of each shard: the overdue ones first, and then by age.
     pub oldest: Vec<LastCopy>,
@@ -108,6 +108,12 @@ impl CopyKind {
             Self::Backup => "cinderblock/backup-max-age",
             Self::Mirror => "cinderblock/mirror-max-age",
         }
+    }
+
+    /// Whether `label` is the [`max_age_label`](Self::max_age_label) of a kind.
+    #[must_use]
+    pub fn is_max_age(label: &str) -> bool {
+        Self::ALL.iter().any(|kind| kind.max_age_label() == label)
     }
 
     /// The time of the last copy of a volume with these labels.

@@ -341,7 +341,14 @@ impl Overview {
         let shards: Vec<_> = shards.collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);
         let survives = self.survives().filter(|_| status != HealthStatus::Down);
-        ClusterHealth { status, shards, warnings: self.warnings(), copies: self.copies(), survives }
+        ClusterHealth {
+            status,
+            shards,
+            warnings: self.warnings(),
+            copies: self.copies(),
+            survives,
+            never_backed_up: Some(self.never_backed_up()).filter(|count| *count > 0),
+        }
     }
 
     /// Like [`health`](Self::health), but only checks that each shard has a reachable leader.
@@ -365,7 +372,14 @@ impl Overview {
             })
             .collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);
-        ClusterHealth { status, shards, warnings: Vec::new(), copies: Vec::new(), survives: None }
+        ClusterHealth {
+            status,
+            shards,
+            warnings: Vec::new(),
+            copies: Vec::new(),
+            survives: None,
+            never_backed_up: None,
+        }
     }
 
     /// The size of a node's volumes in percent of the space that it has for them, used or free.

@@ -105,6 +105,15 @@ const NANOSECONDS: Units = &[
     ("ns", 1),
 ];
 
+/// Parses the maximum age of a copy. It also accepts days, which settings do not need.
+#[must_use]
+pub fn parse_age(text: &str) -> Option<Duration> {
+    match text.strip_suffix('d') {
+        Some(days) => Duration::from_secs(86_400).checked_mul(days.parse().ok()?),
+        None => text.parse().ok().map(HumanDuration::get),
+    }
+}
+
 /// Parses a duration into nanoseconds.
 fn nanoseconds(text: &str) -> Result<u64, Reason> {
     let text = text.trim();

@@ -603,6 +603,7 @@ pub(super) fn examples() -> Vec<Example> {
         shards: vec![healthy],
         warnings: vec![slow_disk()],
         copies: Vec::new(),
+        never_backed_up: Some(2),
         survives: Some("4 machines: survives the loss of one, and heals itself.".to_owned()),
     };
     let transfer = TransferLeadership { node: Some("nbd-1-2".to_owned()) };

@@ -11,6 +11,7 @@ use nbd_api::{
     VolumeSettings,
 };
 use nbd_backup::{Backup, Deletions, Leases, Repository};
+use nbd_service::units::parse_age;
 
 use super::Options;
 use crate::backup::identity::{RESTORED_LABEL, origin, restored_label};
@@ -151,6 +152,11 @@ pub(super) async fn selected(
     };
     for saved in &mut volumes {
         saved.settings.labels.retain(|label, _| !is_copy_record(label));
+        // Earlier releases stored and ignored an age that the cluster now refuses.
+        saved
+            .settings
+            .labels
+            .retain(|it, age| !CopyKind::is_max_age(it) || parse_age(age).is_some());
         if let Some(name) = options.new_name.as_ref().filter(|name| **name != saved.name) {
             (saved.name, saved.is_copy) = (name.clone(), true);
             saved.settings.labels.retain(|label, _| !label.starts_with(RULE_PREFIX));

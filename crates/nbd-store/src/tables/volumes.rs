@@ -14,6 +14,9 @@ use super::paired_with;
 /// The start of the labels that have the time of a volume's last backup or standby copy.
 const LAST_COPY_PREFIX: &str = "cinderblock/last-";
 
+/// The end of the labels that demand such a copy.
+const MAX_AGE_SUFFIX: &str = "-max-age";
+
 /// The new state of each changed volume, or `None` if the volume was deleted.
 pub(crate) type VolumeChanges = BTreeMap<VolumeId, Option<VolumeInfo>>;
 
@@ -32,7 +35,7 @@ pub(crate) struct Volumes {
     held: BTreeSet<VolumeId>,
     /// Only the volumes that have a schedule. That of an unfinished volume is paused.
     schedules: BTreeMap<VolumeId, Schedule>,
-    /// The volumes that have a backup or a standby copy.
+    /// The volumes that have or need a backup or a standby copy.
     copied: BTreeSet<VolumeId>,
     /// The standbys and the unfinished volumes.
     filled: BTreeSet<VolumeId>,
@@ -72,7 +75,10 @@ impl Origins {
 
 fn is_copied(info: &VolumeInfo) -> bool {
     info.fill.as_ref().is_some_and(|fill| fill.is_standby())
-        || info.labels.keys().any(|name| name.starts_with(LAST_COPY_PREFIX))
+        || info
+            .labels
+            .keys()
+            .any(|name| name.starts_with(LAST_COPY_PREFIX) || name.ends_with(MAX_AGE_SUFFIX))
 }
 
 impl Volumes {
@@ -154,7 +160,7 @@ impl Volumes {
         self.held.iter().filter_map(|id| self.get(*id))
     }
 
-    /// The volumes that have a backup or a standby copy.
+    /// The volumes that have or need a backup or a standby copy.
     pub(crate) const fn copied(&self) -> &BTreeSet<VolumeId> {
         &self.copied
     }

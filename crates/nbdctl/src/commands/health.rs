@@ -88,6 +88,9 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
         summary += &format!("cordoned: {}\n", nodes.join(", "));
     }
     summary.extend(health.copies.iter().map(|ages| copy_lines(out, ages)));
+    if let Some(count) = health.never_backed_up {
+        summary += &format!("never backed up: {}\n", human::counted(count, "volume"));
+    }
     let columns = vec![Column::right("SHARD"), Column::left("HEALTH"), Column::left("REASON")];
     let row = |of_shard: &nbd_api::ShardHealth| {
         let reason = human::visible(of_shard.reason.as_deref().unwrap_or_default());
@@ -189,6 +192,7 @@ mod tests {
             warnings: Vec::new(),
             copies: Vec::new(),
             survives: None,
+            never_backed_up: None,
         };
         usage_summary(&cluster, &health)
     }

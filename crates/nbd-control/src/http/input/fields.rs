@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use nbd_access::{Project, Rule};
-use nbd_api::{FieldProblem, Labels, ProblemType};
+use nbd_api::{CopyKind, FieldProblem, Labels, ProblemType};
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::{
     DESCRIPTION_BYTES_MAX, LABEL_NAME_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX,
@@ -12,6 +12,7 @@ use nbd_model::limits::{
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
 use nbd_model::{LimitsChange, Schedule, is_snapshot_name};
 use nbd_service::ByteSize;
+use nbd_service::units::parse_age;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -255,6 +256,9 @@ impl Fields {
 
     /// Validates a label of a volume, or its removal. Returns it if it is an access rule.
     pub(crate) fn rule(&mut self, name: &str, value: Option<&str>) -> Option<Rule> {
+        if CopyKind::is_max_age(name) && value.is_some_and(|age| parse_age(age).is_none()) {
+            self.reject(&pointer(&["labels", name]), "must be a time such as 90m, 36h or 8d");
+        }
         let rule = Rule::from_label(name, value)?;
         // An earlier release may have stored an invalid rule, which must stay removable.
         if let (Err(error), Some(_)) = (&rule, value) {

@@ -5,16 +5,26 @@ use std::collections::BTreeMap;
 use nbd_api::command::Command;
 use nbd_api::time::from_millis;
 use nbd_api::{CopyAges, CopyKind, FillKind, HealthWarning, LastCopy};
+use nbd_rpc::v1;
 
 use super::{Overview, warning};
 
 impl Overview {
+    fn copy_reports(&self, kind: CopyKind) -> impl Iterator<Item = &v1::CopyAges> {
+        let reports = self.answering().flat_map(|(_, reply)| &reply.copies);
+        reports.filter(move |report| report.kind == kind.as_str())
+    }
+
+    pub(in crate::overview) fn never_backed_up(&self) -> u64 {
+        let all: u64 = self.answering().map(|(_, reply)| reply.volumes).sum();
+        all.saturating_sub(self.copy_reports(CopyKind::Backup).map(|it| it.volumes).sum())
+    }
+
     /// Merges the reports of the shards. Omits a kind that no volume has.
     pub(in crate::overview) fn copies(&self) -> Vec<CopyAges> {
         let of_kind = |kind: CopyKind| {
             let mut all = CopyAges { kind, volumes: 0, overdue: 0, oldest: Vec::new() };
-            let reports = self.answering().flat_map(|(_, reply)| &reply.copies);
-            for report in reports.filter(|report| report.kind == kind.as_str()) {
+            for report in self.copy_reports(kind) {
                 all.volumes += report.volumes;
                 all.overdue += report.overdue;
                 all.oldest.extend(report.listed.iter().map(|copy| LastCopy {
@@ -24,7 +34,7 @@ impl Overview {
                 }));
             }
             all.oldest.sort_by_key(|copy| (!copy.overdue, copy.taken));
-            (all.volumes > 0).then_some(all)
+            (all.volumes + all.overdue > 0).then_some(all)
         };
         CopyKind::ALL.into_iter().filter_map(of_kind).collect()
     }
@@ -32,20 +42,23 @@ impl Overview {
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     let describe = |CopyAges { kind, overdue, oldest, .. }| {
-        let LastCopy { volume, taken, .. } = oldest.first()?;
+        let lacking = overview.copy_reports(kind).find_map(|report| report.lacking.as_ref());
+        let (volume, last, label) = if let Some(volume) = lacking {
+            (volume, "it has never had one".to_owned(), kind.max_age_label())
+        } else {
+            let LastCopy { volume, taken, .. } = oldest.first()?;
+            (volume, format!("its last is from {taken:.0}"), kind.time_label())
+        };
         let others = match overdue.checked_sub(1)? {
             0 => String::new(),
             more => format!(" and of {more} more"),
         };
         let (noun, command) = (kind.noun(), kind.as_str());
-        let message = format!(
-            "the {noun} of volume {volume:?}{others} is overdue; its last is from {taken:.0}"
-        );
+        let message = format!("the {noun} of volume {volume:?}{others} is overdue; {last}");
         let advice = format!(
             "check the job that runs `nbdctl {command}`. A volume label such as {}=8d allows \
-             more time. If the job has ended for good, remove the label {}",
+             more time. If the job has ended for good, remove the label {label}",
             kind.max_age_label(),
-            kind.time_label(),
         );
         Some(warning(&format!("{command}_overdue"), None, message, advice))
     };

@@ -46,6 +46,20 @@ fn ages_are_shown_and_old_copies_are_warnings() {
     wait_until("the end of the reports", || health().get("copies").is_none());
 }
 
+#[test]
+fn a_missing_copy_and_a_time_in_the_future_are_overdue() {
+    let cluster = Cluster::builder().replicas(1).start();
+    let operator = Operator::of(&cluster);
+    let refusal = operator.run("volume create db -l cinderblock/backup-max-age=soon", 1);
+    assert_shows(&refusal, &["must be a time such as"]);
+    let ages = "-l cinderblock/backup-max-age=1ms -l cinderblock/mirror-max-age=2h";
+    operator.run(&format!("volume create db --size 1MiB {ages}"), 0);
+    operator.wait_for_warnings("overdue", &["backup_overdue"]);
+    assert_shows(&operator.run("health", 0), &["never had one", "never backed up: 1 volume"]);
+    operator.run("volume set db -l cinderblock/last-mirror=2999-01-01T00:00:00Z", 0);
+    operator.wait_for_warnings("overdue", &["backup_overdue", "mirror_overdue"]);
+}
+
 mod long {
     use super::*;
 
