@@ -50,7 +50,8 @@ pub enum Protocol {
 impl Port {
     pub(crate) fn admits(self, role: Role) -> bool {
         match self {
-            Self::Nbd => role.may_attach(),
+            // A control API makes backups and restores.
+            Self::Nbd => role.may_attach() || role == Role::Control,
             Self::Node => role != Role::None,
             Self::Http => true,
         }

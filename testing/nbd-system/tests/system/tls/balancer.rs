@@ -133,13 +133,14 @@ fn each_refusal_has_a_log_line_with_its_reason() {
         (&*foreign, "foreign_ca", "stranger"),
         (&expired, "expired", "old"),
         (anonymous.path(), "no_certificate", ""),
-        (&ca.control(), "no_rights", "control"),
+        (&ca.balancer(), "no_rights", "balancer"),
     ] {
         fixture.target(dir).connect("v").unwrap_err();
         fixture.wait_line(&["TLS client refused", reason, name]);
     }
     let admin = ca.issue(Role::Admin, "root", Validity::default());
     assert_served(&mut fixture.target(&admin).connect("v").unwrap());
+    assert_served(&mut fixture.target(&ca.control()).connect("v").unwrap());
     assert!(!fixture.balancer.log().contains("PRIVATE KEY"));
 }
 
