@@ -29,6 +29,7 @@ mod location;
 mod naming;
 mod nodes;
 mod operations;
+pub(crate) mod own_calls;
 mod placement;
 mod problem;
 mod reference;

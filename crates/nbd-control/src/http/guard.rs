@@ -29,6 +29,7 @@ use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, QUOTE_CHARS_MAX};
 use crate::metrics;
 use crate::service::access::needs_certificate;
 use crate::service::problem::{ErrorResponse, shortened};
+use crate::service::scope::OwnCaller;
 use crate::service::state::Api;
 use crate::tokens::{Role, TokenOwner};
 
@@ -88,6 +89,7 @@ struct RequestRecord {
     client: String,
     who: String,
     has_project: bool,
+    is_recorded: bool,
     class: PathClass,
     audit_body: AuditBody,
 }
@@ -100,6 +102,9 @@ impl RequestRecord {
         metrics::answered(method, &self.route, status, took);
         let code = status.as_u16();
         tracing::debug!(%client, who, %method, path = target, status = code, ?took, "answered");
+        if !self.is_recorded {
+            return;
+        }
         // For a project, "not found" can be a refusal too.
         let is_audited = is_mutating(method)
             || self.route == CA_KEYS_PATH
@@ -192,6 +197,7 @@ pub(crate) async fn guard(
         client,
         who,
         has_project,
+        is_recorded: scope::is_recorded(request.extensions()),
         class,
         audit_body,
     };
@@ -345,6 +351,9 @@ impl Api {
     /// Identifies the caller by its token, or else by its certificate. Returns `None` if the API is
     /// open to everybody.
     fn authenticate(&self, request: &Request) -> Result<Option<TokenOwner>, ErrorResponse> {
+        if let Some(OwnCaller { principal, .. }) = request.extensions().get::<OwnCaller>() {
+            return Ok(Some(TokenOwner { principal: principal.clone(), role: Role::Admin }));
+        }
         let token = bearer_token(request.headers());
         let has_token = self.uses_tokens() && token.is_some();
         if let Some(manager) = certificate(request).filter(|it| !has_token && may_manage(it)) {

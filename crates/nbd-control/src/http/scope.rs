@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
+use axum::http::Extensions;
 use axum::http::request::Parts;
 use nbd_access::Principal;
 use nbd_api::{PREFIX, ProblemType};
@@ -13,7 +14,7 @@ use nbd_console::link;
 use serde::Serialize;
 
 use crate::service::problem::ErrorResponse;
-use crate::service::scope::{Scope, restricted};
+use crate::service::scope::{OwnCaller, Scope, restricted};
 use crate::service::state::Api;
 
 /// Who may use a route. The OpenAPI document shows it as `x-access`.
@@ -104,12 +105,19 @@ pub(super) fn check_route(caller: &Principal, route: &str) -> Result<(), ErrorRe
     }
 }
 
+/// Whether a request belongs in the events and the audit log.
+pub(super) fn is_recorded(request: &Extensions) -> bool {
+    request.get::<OwnCaller>().is_none_or(|caller| caller.is_recorded)
+}
+
 impl FromRequestParts<Arc<Api>> for Scope {
     type Rejection = ErrorResponse;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ErrorResponse> {
         let unguarded = || ErrorResponse::new(ProblemType::Internal, "the route has no guard");
         let caller = parts.extensions.get::<Principal>().ok_or_else(unguarded)?.clone();
-        Ok(Self::new(Arc::clone(api), caller))
+        let mut scope = Self::new(Arc::clone(api), caller);
+        scope.is_recorded = is_recorded(&parts.extensions);
+        Ok(scope)
     }
 }

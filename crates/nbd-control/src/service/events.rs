@@ -13,7 +13,9 @@ const NAME_CHARS_MAX: usize = 100;
 impl Scope {
     /// Records a change that the caller has made. The response does not wait for the nodes.
     pub(crate) fn record(&self, event: v1::Event) {
-        self.record_as(self.caller.to_string(), event);
+        if self.is_recorded {
+            self.record_as(self.caller.to_string(), event);
+        }
     }
 }
 

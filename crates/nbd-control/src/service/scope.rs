@@ -15,11 +15,21 @@ use crate::cluster::{CallError, Conflict};
 pub(crate) struct Scope {
     api: Arc<Api>,
     pub(crate) caller: Principal,
+    /// Whether the caller's changes become events.
+    pub(crate) is_recorded: bool,
+}
+
+/// For whom this process calls its own API. Only a private port adds this to a request.
+#[derive(Debug, Clone)]
+pub(crate) struct OwnCaller {
+    pub(crate) principal: Principal,
+    /// Whether changes appear in the events and the audit log.
+    pub(crate) is_recorded: bool,
 }
 
 impl Scope {
     pub(crate) const fn new(api: Arc<Api>, caller: Principal) -> Self {
-        Self { api, caller }
+        Self { api, caller, is_recorded: true }
     }
 
     /// The text with which the names of the caller's volumes begin. Empty without a project.

@@ -1,0 +1,184 @@
+//! Lets this process run backups and restores with `nbd-copy`.
+//!
+//! ```text
+//!  a copy, on threads of its own ─┬─ HTTP ─▶ listener ─▶ the handlers of this process
+//!                                 └─ NBD ──▶ servers: a load balancer or node
+//! ```
+
+mod listener;
+mod servers;
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use nbd_access::Principal;
+use nbd_api::ProblemType;
+use nbd_copy::{CopyOptions, Failure, FailureKind, ManagedCluster, Progress, RateLimit, Reporter};
+use nbd_service::panics::PanicWatch;
+use tokio::runtime::Runtime;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{debug, warn};
+
+use self::listener::Listener;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::OwnCaller;
+use crate::service::state::Api;
+
+/// How long a copy waits out an outage. Several elections fit into this time.
+const RETRY_FOR: Duration = Duration::from_secs(60);
+
+/// The process often shares its machine with a node, which needs the other cores.
+const WORKER_THREADS: usize = 2;
+
+/// The threads of all copies. A repository that hangs thus takes no thread from the API.
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    /// Holds `None` if the runtime could not start.
+    runtime: OnceLock<Option<Runtime>>,
+}
+
+impl State {
+    /// Runs `work` on the threads of the copies. Dropping the future aborts it.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        let task = match self.runtime.get_or_init(start_runtime) {
+            Some(runtime) => runtime.spawn(work),
+            None => tokio::spawn(work),
+        };
+        match AbortOnDropHandle::new(task).await.map_err(|ended| ended.try_into_panic()) {
+            Ok(done) => done,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The process is ending.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+}
+
+/// A plain drop would wait for blocked threads, and panic within a task.
+impl Drop for State {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take().flatten() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+fn start_runtime() -> Option<Runtime> {
+    let panics = PanicWatch::current();
+    nbd_service::program::runtime()
+        .worker_threads(WORKER_THREADS)
+        .thread_name("nbd-control:copies")
+        .on_thread_start(move || panics.iter().for_each(PanicWatch::enter))
+        .build()
+        .inspect_err(|error| warn!(%error, "backups must share the threads of the API"))
+        .ok()
+}
+
+/// The access of copies to the cluster. It lasts until the drop, also during a shutdown.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    listener: Listener,
+    options: CopyOptions,
+}
+
+/// Opens the cluster with the rights of `caller`. Without `records_events`, the changes of the
+/// copies appear neither in the events nor in the audit log.
+pub(crate) async fn connect(
+    api: &Arc<Api>,
+    caller: Principal,
+    records_events: bool,
+) -> Result<Connection, ErrorResponse> {
+    let (nbd, certificates) = servers::find(api).await?;
+    let state_directory = api.state_dir.as_ref().map(|directory| directory.join("copies"));
+    let options = CopyOptions {
+        nbd,
+        certificates,
+        read_limit: None,
+        verify: false,
+        restart: false,
+        retry_for: RETRY_FOR,
+        state_directory: state_directory
+            .ok_or_else(|| "the control API has no --state-dir".to_owned()),
+    };
+    let caller = OwnCaller { principal: caller, is_recorded: records_events };
+    let listener = Listener::open(api, caller).await.map_err(|error| {
+        ErrorResponse::unavailable(format!("the control API cannot listen on 127.0.0.1: {error}"))
+    })?;
+    Ok(Connection { listener, options })
+}
+
+impl Connection {
+    /// The cluster for one call of `nbd-copy`.
+    pub(crate) fn cluster(
+        &self,
+        progress: Arc<Progress>,
+        read_limit: Option<RateLimit>,
+    ) -> ManagedCluster {
+        let options = CopyOptions { read_limit, ..self.options.clone() };
+        ManagedCluster::new(Arc::new(self.listener.client.clone()), options, progress)
+    }
+}
+
+/// The progress of a copy whose messages go to the log.
+pub(crate) fn progress(subject: String) -> Arc<Progress> {
+    Progress::new(Arc::new(Log { subject }))
+}
+
+#[derive(Debug)]
+struct Log {
+    subject: String,
+}
+
+/// The texts are fields, so that the log escapes the names in them.
+impl Reporter for Log {
+    fn info(&self, text: &str) {
+        debug!(subject = self.subject.as_str(), text, "a copy advances");
+    }
+
+    fn warn(&self, text: &str) {
+        warn!(subject = self.subject.as_str(), text, "a copy has a problem");
+    }
+
+    fn volume_failed(&self, volume: &str, failure: &Failure) {
+        warn!(subject = self.subject.as_str(), volume, %failure, "a copy has failed");
+    }
+}
+
+impl From<Failure> for ErrorResponse {
+    fn from(failure: Failure) -> Self {
+        let kind = match failure.kind() {
+            FailureKind::NotFound => ProblemType::NotFound,
+            FailureKind::Conflict | FailureKind::Cancelled => ProblemType::Conflict,
+            FailureKind::Unavailable => ProblemType::Unavailable,
+            FailureKind::NotAllowed => ProblemType::Forbidden,
+            FailureKind::Invalid => ProblemType::Invalid,
+            FailureKind::Other => ProblemType::Internal,
+        };
+        Self::new(kind, failure.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn work_runs_on_other_threads_and_ends_with_its_caller() {
+        let state = State::default();
+        let ((started, thread), (held, dropped)) = (oneshot::channel(), oneshot::channel::<()>());
+        let work = async move {
+            let _held = held;
+            started.send(std::thread::current().id()).unwrap();
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = state.run(work) => unreachable!(),
+            thread = thread => assert_ne!(thread.unwrap(), std::thread::current().id()),
+        }
+        assert!(dropped.await.is_err());
+    }
+}
