@@ -157,6 +157,8 @@ pub struct MachineGrant {
     /// The text of `ca/state.toml`.
     pub record: String,
     pub ca_keys: CaKeys,
+    /// The key with which the control APIs encrypt the secrets of repositories and receivers.
+    pub sealing_key: Option<Secret>,
 }
 
 /// The private keys of the CAs.

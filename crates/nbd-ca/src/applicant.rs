@@ -22,6 +22,8 @@ use crate::{
 
 const KEYS: &str = ".join-keys.pem";
 
+const SEALING_KEY: &str = "sealing.key";
+
 #[derive(Debug)]
 pub struct Applicant {
     dir: PathBuf,
@@ -62,6 +64,9 @@ impl Applicant {
             (Authority { dir: self.dir.clone() }, AccessRecord::parse(&grant.record)?);
         files::create_child(&ca.ca_dir(), 0o700)?;
         ca.store_keys(&record, &grant.ca_keys)?;
+        if let Some(key) = &grant.sealing_key {
+            files::replace(&ca.ca_dir(), &[Content::secret(SEALING_KEY, &format!("{}\n", key.0))])?;
+        }
         record.0.save(&ca.ca_dir())?;
         let renew = Some(format!("https://{}", machine.api));
         let policy = Policy { renew, ..Policy::all(Mode::Require) }.to_string();
@@ -100,6 +105,12 @@ impl Applicant {
 }
 
 impl Authority {
+    /// The control API's sealing key. It lies beside the CA's key, which no other service sees.
+    #[must_use]
+    pub fn sealing_key_file(&self) -> PathBuf {
+        self.ca_dir().join(SEALING_KEY)
+    }
+
     /// Creates the CA of a new cluster, and enrols its first machine. A repeat keeps the CA.
     ///
     /// # Errors

@@ -30,6 +30,7 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::http::router;
 use crate::service::access::needs_certificate;
+use crate::service::sealing::{Sealer, SealingKeyError};
 use crate::service::state::Api;
 use crate::tokens::{TokenFileError, Tokens};
 
@@ -50,6 +51,8 @@ pub enum StartError {
     Listen(#[from] ListenError),
     #[error(transparent)]
     Tokens(#[from] TokenFileError),
+    #[error(transparent)]
+    SealingKey(#[from] SealingKeyError),
 }
 
 impl ControlApi {
@@ -69,6 +72,7 @@ impl ControlApi {
     async fn start_parts(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
         crate::metrics::describe();
         let tokens = config.token_file.as_deref().map(Tokens::load).transpose()?;
+        let sealer = config.sealing_key.as_deref().map(Sealer::open).transpose()?;
         let BoundListener { socket: listener, address: http } =
             bind("HTTP", &config.http, "with --http").await?;
         match &tokens {
@@ -119,9 +123,11 @@ impl ControlApi {
         let name = cluster.config().name().clone();
         let (hosts, ui) = (config.allowed_hosts, config.jaeger_ui);
         let api = Api::new(cluster, tokens, hosts, ui, shutdown.clone());
+        let api = Api { sealer: sealer.unwrap_or_default(), nbd_servers: config.nbd, ..api };
         let api = api.with_grafana(config.grafana_ui).with_generated_config(config.is_generated);
         let api = api.with_events(config.records_events);
         let api = Arc::new(api.with_tls(config.tls.clone(), config.ca));
+        api.publish_sealing_key();
         if api.ca.is_some() {
             shutdown
                 .spawn(shutdown.token().run_until_cancelled_owned(Arc::clone(&api).keep_access()));

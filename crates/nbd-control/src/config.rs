@@ -42,9 +42,20 @@ pub struct Args {
     pub join: JoinFlags,
 
     /// A directory for the last cluster map. With it, the process finds its cluster after all nodes
-    /// of its file or of --join have left.
+    /// of its file or of --join have left. It can also report an outage during which it starts.
     #[arg(long, env = "NBD_CONTROL_STATE_DIR", value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
+
+    /// The key that encrypts the secrets of repositories and receivers: at least 32 random
+    /// characters, the same for all control APIs. A missing file is created. Default with --ca:
+    /// ca/sealing.key in that directory.
+    #[arg(long, env = "NBD_CONTROL_SEALING_KEY", value_name = "FILE")]
+    pub sealing_key: Option<PathBuf>,
+
+    /// A load balancer that backups and restores try first. Can be repeated. Needed if the
+    /// addresses that load balancers report are unreachable, or are not in their certificates.
+    #[arg(long, env = "NBD_CONTROL_NBD", value_name = "ADDR", value_delimiter = ',')]
+    pub nbd: Vec<HostPort>,
 
     /// Listen address of the API. Default: 127.0.0.1:8080, or 0.0.0.0:8080 with --token-file.
     #[arg(long, env = "NBD_CONTROL_HTTP", value_name = "ADDR")]
@@ -149,6 +160,9 @@ pub struct Config {
     pub(crate) cluster: ClusterConfig,
     pub(crate) live: LiveCluster,
     pub(crate) saved_map: Option<SavedMap>,
+    pub(crate) state_dir: Option<PathBuf>,
+    pub(crate) sealing_key: Option<PathBuf>,
+    pub(crate) nbd: Vec<HostPort>,
     pub(crate) http: HostPort,
     pub(crate) token_file: Option<PathBuf>,
     pub(crate) allowed_hosts: Vec<HostName>,
@@ -224,6 +238,9 @@ impl Config {
         let ca = args.ca.map(|dir| open_ca(&dir, tls.as_ref())).transpose()?;
         Ok(Self {
             saved_map: args.state_dir.as_deref().map(SavedMap::in_directory),
+            state_dir: args.state_dir,
+            sealing_key: args.sealing_key.or_else(|| ca.as_ref().map(Authority::sealing_key_file)),
+            nbd: args.nbd,
             live: LiveCluster::fixed(cluster.clone()),
             cluster,
             http,
@@ -311,6 +328,8 @@ impl fmt::Display for Config {
         writeln!(f, "tls                  {}", tls::describe(self.tls.as_ref()))?;
         let ca = self.ca.as_ref().map_or_else(|| "none".into(), |ca| ca.path().to_string_lossy());
         writeln!(f, "ca                   {ca}")?;
+        let key = self.sealing_key.as_deref().map_or_else(|| "none".into(), Path::to_string_lossy);
+        writeln!(f, "sealing-key          {key}")?;
         writeln!(f, "traces               {trace}")?;
         writeln!(f, "jaeger-ui            {jaeger_ui}")?;
         writeln!(f, "grafana-ui           {}", self.grafana_ui.as_deref().unwrap_or("none"))?;
@@ -320,12 +339,12 @@ impl fmt::Display for Config {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
 
-    const CLUSTER: &str = r#"
+    pub(crate) const CLUSTER: &str = r#"
         name = "demo"
         [[nodes]]
         name = "a"

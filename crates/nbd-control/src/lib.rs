@@ -30,6 +30,7 @@ pub mod limits;
 pub mod program;
 
 mod cluster;
+mod copies;
 mod http;
 
 mod metrics;
@@ -42,4 +43,5 @@ mod tokens;
 pub use app::{ControlApi, StartError};
 pub use config::{Args, Config, HostName, InvalidConfig, InvalidHostName};
 pub use http::support_bundle::archive as support_bundle_archive;
+pub use service::sealing::SealingKeyError;
 pub use tokens::{Role, TokenFileError, create_token};

@@ -12,6 +12,7 @@ use nbd_service::shutdown::StopSignals;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{ClusterConfig, Failure, Reloader, program};
 
+use crate::service::sealing::Sealer;
 use crate::{Args, Config, ControlApi, StartError};
 
 /// Parses the command line, serves until stopped, and returns the exit code.
@@ -52,6 +53,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
 fn check(config: &Config) -> Result<(), Failure> {
     config.check_traces().map_err(Failure::usage)?;
     config.check_tokens().map_err(Failure::usage)?;
+    config.sealing_key.as_deref().map(Sealer::read).transpose().map_err(Failure::usage)?;
     Ok(write!(io::stdout(), "{config}").context("print the configuration")?)
 }
 
@@ -72,7 +74,9 @@ async fn serve(
     };
     let control = match started {
         Ok(control) => control,
-        Err(error @ StartError::Tokens(_)) => return Err(Failure::usage(error)),
+        Err(error @ (StartError::Tokens(_) | StartError::SealingKey(_))) => {
+            return Err(Failure::usage(error));
+        }
         Err(error) => return Err(error.into()),
     };
     tokio::select! {

@@ -10,6 +10,7 @@
 //! - [`health`]: all that is wrong in the cluster.
 //! - [`events`]: records changes.
 //! - [`idempotency`]: keys for retries.
+//! - [`sealing`]: encrypts the secrets in the cluster map.
 //! - [`views`]: conversions to the types of the API.
 //! - [`problem`]: the errors of requests.
 
@@ -24,6 +25,7 @@ pub(crate) mod problem;
 pub(crate) mod records;
 pub(crate) mod redirects;
 pub(crate) mod scope;
+pub(crate) mod sealing;
 pub(crate) mod snapshots;
 pub(crate) mod state;
 pub(crate) mod views;

@@ -213,8 +213,14 @@ impl AccessRecord {
         certificates: Vec<String>,
         is_machine: bool,
     ) -> Result<Enrolled, Error> {
-        let grant =
-            || Ok(MachineGrant { nodes: Vec::new(), record: self.text()?, ca_keys: ca.keys(self) });
+        let grant = || {
+            Ok(MachineGrant {
+                nodes: Vec::new(),
+                record: self.text()?,
+                ca_keys: ca.keys(self),
+                sealing_key: None,
+            })
+        };
         let Addresses { api, nbd } = self.addresses();
         Ok(Enrolled {
             cluster: self.0.cluster.clone(),

@@ -78,6 +78,7 @@ pub(super) async fn enrol(
     let (mut enrolled, is_new) = changed.await?;
     let name = &enrolled.name;
     let event = if let Some(grant) = &mut enrolled.machine {
+        grant.sealing_key = api.sealer.secret();
         grant.nodes =
             api.cluster.config().nodes().iter().map(|it| it.addresses.grpc.to_string()).collect();
         Event::new("machine_joined", format!("machine {name} got its certificates")).of_node(name)

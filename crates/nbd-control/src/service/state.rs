@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_ca::Authority;
-use nbd_service::Shutdown;
+use nbd_service::{HostPort, Shutdown};
 use nbd_tls::Tls;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::access::AccessState;
+use super::sealing::Sealer;
 use crate::cluster::Cluster;
 use crate::config::HostName;
 use crate::limits::{LIST_DEADLINE, STREAMS_MAX};
@@ -27,6 +28,9 @@ pub(crate) struct Api {
     pub(crate) tls: Option<Tls>,
     /// Renews the certificates of processes.
     pub(crate) ca: Option<Authority>,
+    pub(crate) sealer: Sealer,
+    /// The load balancers that backups and restores try first.
+    pub(crate) nbd_servers: Vec<HostPort>,
     pub(crate) access: AccessState,
     /// One permit for each allowed event stream.
     pub(crate) streams: Arc<Semaphore>,
@@ -58,6 +62,8 @@ impl Api {
             tokens,
             tls: None,
             ca: None,
+            sealer: Sealer::default(),
+            nbd_servers: Vec::new(),
             access: AccessState::default(),
             streams,
             allowed_hosts,

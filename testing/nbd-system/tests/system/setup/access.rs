@@ -67,6 +67,8 @@ fn revocations_reach_every_machine_and_survive_restarts() {
     let mut machines = three_machines(root.path());
     let [a, b, c] = &machines;
     a.run(&CREATE_VOLUME);
+    let keys = [a, b, c].map(|it| fs::read(it.dir.join("tls/ca/sealing.key")).unwrap());
+    assert!(keys.iter().all(|key| *key == keys[0]), "the sealing keys differ");
     let [removed, kept] = ["me", "you"].map(|name| new_token(a, name));
     for machine in &machines {
         wait_until("the token", || succeeds(with_token(machine, &removed)));
@@ -274,6 +276,8 @@ mod long {
 
         let line = String::from_utf8(exits(&mut command(&["invite", "machine"]), 0).0).unwrap();
         let b = Machine::join(root.path(), "b", line.trim().strip_prefix("nbdctl join ").unwrap());
+        let keys = [cluster.directory(), &b.dir.join("tls/ca")].map(|it| it.join("sealing.key"));
+        assert_eq!(fs::read(&keys[0]).unwrap(), fs::read(&keys[1]).unwrap());
         attach(&client(root.path(), &b, "web"), b.nbd).unwrap();
         attach_with(Tls::open_client(&admin).unwrap(), b.nbd).unwrap();
     }
