@@ -82,7 +82,7 @@ x-balancer: &balancer
   command: [nbd-lb]
   networks: [front, back]
   healthcheck: *healthcheck
-  depends_on: &replicas-healthy
+  depends_on:
     nbd-1-1: {condition: service_healthy}
     nbd-1-2: {condition: service_healthy}
     nbd-1-3: {condition: service_healthy}
@@ -189,12 +189,17 @@ services:
     volumes: ["nbd-3-1:/data"]
 
   # The API has no tokens here, so it ignores NBD_BIND and is published only to this machine.
+  # It waits for no replica, because it must report their outage.
   nbd-control:
     <<: [*image, *hardened]
     command: [nbd-control]
     environment:
       <<: *environment
       NBD_CONTROL_HTTP: 0.0.0.0:8080
+      NBD_CONTROL_STATE_DIR: /data/state
+      # The first start creates this file.
+      NBD_CONTROL_SEALING_KEY: /data/sealing.key
+      NBD_CONTROL_NBD: nbd-lb-1:10809,nbd-lb-2:10809,nbd-lb-3:10809
       NBDCTL_NBD: nbd:10809
       # The host name that other containers use. Clients on the host use localhost.
       NBD_CONTROL_ALLOWED_HOSTS: "${NBD_CONTROL_ALLOWED_HOSTS:-nbd-control}"
@@ -203,10 +208,10 @@ services:
     networks: [front, back]
     ports: ["127.0.0.1:${NBD_CONTROL_PORT:-8090}:8080"]
     healthcheck: *healthcheck
-    depends_on: *replicas-healthy
+    volumes: ["nbd-control:/data"]
     stop_grace_period: 15s
-    pids_limit: 256
-    mem_limit: 512m
+    pids_limit: 512
+    mem_limit: 1g
 
   # Traces: http://localhost:16686. Jaeger keeps them only in memory. No service waits for Jaeger.
   jaeger:
@@ -278,5 +283,6 @@ volumes:
   nbd-2-2:
   nbd-2-3:
   nbd-3-1:
+  nbd-control:
   prometheus:
   grafana:

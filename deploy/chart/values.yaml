@@ -55,7 +55,7 @@ cluster:
     count: 2
     resources:
       requests: {cpu: 50m, memory: 64Mi}
-      limits: {memory: 512Mi}
+      limits: {memory: 1Gi}
 
 driver:
   enabled: true

@@ -1,8 +1,10 @@
-# The control API is stateless. It reads tokens from a Secret, and reloads them when they change.
+# The control API reads tokens from a Secret, and reloads them when they change.
 # Each line is `role:name:token`, with the role `reader` or `admin`.
+# The sealing key encrypts the secrets of repositories and receivers. Never change it.
 #
 #   kubectl -n cinderblock create secret generic nbd-control-tokens \
-#     --from-literal=tokens="admin:me:$(openssl rand -hex 32)"
+#     --from-literal=tokens="admin:me:$(openssl rand -hex 32)" \
+#     --from-literal=sealing-key="$(openssl rand -hex 32)"
 apiVersion: v1
 kind: Service
 metadata:
@@ -66,6 +68,10 @@ spec:
           command: [nbd-control, --http=0.0.0.0:8080, --token-file=/etc/cinderblock/tokens]
           envFrom:
             - configMapRef: {name: cinderblock}
+          env:
+            - {name: NBD_CONTROL_SEALING_KEY, value: /etc/cinderblock/sealing-key}
+            - {name: NBD_CONTROL_STATE_DIR, value: /state}
+            - {name: NBD_CONTROL_NBD, value: "nbd:10809"}
           ports:
             - {name: http, containerPort: 8080}
           # For a moment, the Service still sends requests to a pod that stops. The pod refuses new
@@ -87,13 +93,15 @@ spec:
             timeoutSeconds: 3
           resources:
             requests: {cpu: 50m, memory: 64Mi}
-            limits: {memory: 512Mi}
+            limits: {memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: tokens, mountPath: /etc/cinderblock, readOnly: true}
+            - {name: state, mountPath: /state}
       volumes:
+        - {name: state, emptyDir: {}}
         - name: tokens
           secret: {secretName: nbd-control-tokens, defaultMode: 0440}

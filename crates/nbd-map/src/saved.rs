@@ -40,6 +40,11 @@ impl SavedMap {
         Self(directory.join("last-map"))
     }
 
+    /// Deletes the file, if there is one. **Blocks.**
+    pub fn forget(self) {
+        let _ = fs::remove_file(self.0);
+    }
+
     /// The saved cluster, unless the operator now demands another `name` or `id`. **Blocks.**
     #[must_use]
     pub fn load(&self, name: Option<&ClusterName>, id: Option<ClusterId>) -> Option<Found> {

@@ -50,6 +50,7 @@ class Release:
         self.api = ControlPlane(directory)
         self.kubelet = Kubelet(self.api, directory, nbdctl)
         (directory / "values.json").write_text(json.dumps(VALUES))
+        self.sealing_keys: set[str] = set()
         self.values = [f"--values={directory}/values.json"]
         for n in (1, 2, 3, 4):
             name = f"machine-{n}"
@@ -60,6 +61,8 @@ class Release:
     def apply(self, *changes: str) -> None:
         self.values += [f"--set={change}" for change in changes]
         run("helm", "upgrade", "--install", "--create-namespace", "test", CHART, *self.values)
+        self.sealing_keys.add(self.kubelet.secret("cinderblock-sealing")["key"])
+        assert len(self.sealing_keys) == 1, "the sealing key has changed"
 
     def refuse(self, values: list[str], message: str) -> None:
         command = ["helm", "upgrade", "--install", "test", CHART, *values]
@@ -227,6 +230,7 @@ def check_other_shapes(release: Release) -> None:
         accepted = run("kubectl", "create", "--dry-run=server", "--namespace=default", "-f", file)
         assert absent not in accepted and "persistentvolume/" not in accepted, accepted
         assert "resourcequota/" in accepted, accepted
+        assert "secret/" not in accepted, "each rendering would replace the sealing key"
     snapshot_api = "--api-versions=snapshot.storage.k8s.io/v1"
     rendered = run("helm", "template", CHART, *release.values, snapshot_api)
     assert "kind: VolumeSnapshotClass" in rendered and "csi-snapshotter" in rendered

@@ -51,7 +51,8 @@ def system_proc_files(unit: pathlib.Path) -> set[str]:
     """The paths in /proc, apart from /proc/self, in the service's crates and in nbd-service."""
     own = unit.stem.removesuffix("@").removesuffix("-takeover")
     paths = set()
-    for crate in (own, "nbd-service"):
+    libraries = ["nbd-copy"] if own == "nbd-control" else []
+    for crate in (own, "nbd-service", *libraries):
         files = list(ROOT.glob(f"crates/{crate}/src/**/*.rs"))
         assert files, f"{unit.name}: there is no crate {crate}"
         for file in [*files, *ROOT.glob(f"crates/{crate}-core/src/**/*.rs")]:

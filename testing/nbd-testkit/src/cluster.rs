@@ -191,6 +191,19 @@ impl Cluster {
     /// As [`control`](Self::control).
     #[must_use]
     pub fn control_with(&self, flags: &[&str]) -> ServerProcess {
+        self.start_control(flags, true)
+    }
+
+    /// Like [`control`](Self::control), without a state directory and a sealing key.
+    ///
+    /// # Panics
+    /// As [`control`](Self::control).
+    #[must_use]
+    pub fn control_without_files(&self) -> ServerProcess {
+        self.start_control(&[], false)
+    }
+
+    fn start_control(&self, flags: &[&str], has_files: bool) -> ServerProcess {
         let program = match &self.program {
             Some(replica) => replica.with_file_name("nbd-control"),
             None => binary("nbd-control"),
@@ -203,14 +216,24 @@ impl Cluster {
         ];
         arguments.extend(self.tls_flag(nbd_ca::CONTROL));
         arguments.extend(flags.iter().map(ToString::to_string));
+        let directory = self.directory.path().join(&name);
+        let mut environment = self.environment.clone();
+        if has_files {
+            // Flags override variables, and earlier releases ignore them.
+            let files = [
+                ("NBD_CONTROL_STATE_DIR", directory.join("state")),
+                ("NBD_CONTROL_SEALING_KEY", self.directory.path().join("sealing.key")),
+            ];
+            environment.extend(files.map(|(name, it)| (name.to_owned(), it.display().to_string())));
+        }
         let mut control = ServerProcess::new(ServerSetup {
             // The control API has no NBD port.
             nbd: 0,
             http,
             program,
             arguments,
-            environment: self.environment.clone(),
-            directory: self.directory.path().join(&name),
+            environment,
+            directory,
             name,
         });
         control.start();

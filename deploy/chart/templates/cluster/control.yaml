@@ -39,6 +39,9 @@ spec:
         - name: nbd-control
           command: [nbd-control, "--http=0.0.0.0:8080", --token-file=/secret/tokens]
           {{- include "cinderblock.container" . | nindent 10 }}
+            - {name: NBD_CONTROL_SEALING_KEY, value: /sealing/key}
+            - {name: NBD_CONTROL_STATE_DIR, value: /state}
+            - {name: NBD_CONTROL_NBD, value: "nbd.{{ .Release.Namespace }}.svc:10809"}
             # For `kubectl exec deployment/nbd-control -- nbdctl ...`.
             - {name: NBDCTL_SERVER, value: "localhost:8080"}
             - {name: NBDCTL_NBD, value: nbd.{{ .Release.Namespace }}.svc}
@@ -54,11 +57,16 @@ spec:
             preStop: {sleep: {seconds: 5}}
           volumeMounts:
             - {name: tokens, mountPath: /secret, readOnly: true}
+            - {name: sealing, mountPath: /sealing, readOnly: true}
+            - {name: state, mountPath: /state}
             {{- if .Values.tls }}
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- end }}
       volumes:
         - {name: tokens, secret: {secretName: {{ quote .Values.tokenSecret }}, defaultMode: 0440}}
+        - name: sealing
+          secret: {secretName: cinderblock-sealing, defaultMode: 0440, optional: true}
+        - {name: state, emptyDir: {}}
         {{- if .Values.tls }}
         - {{ include "cinderblock.tlsVolume" "control" }}
         {{- end }}

@@ -86,6 +86,11 @@ impl Directory {
         path.join(CLUSTER_FILE)
     }
 
+    /// The state directory of the control API in the cluster directory `path`.
+    pub(super) fn of_control(path: &Path) -> PathBuf {
+        path.join("control")
+    }
+
     /// The data directory of `node` in the cluster directory `path`.
     pub(super) fn of_node(path: &Path, node: &NodeName) -> PathBuf {
         path.join(node.as_str())

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Parser as _;
+use nbd_map::SavedMap;
 use nbd_model::NodeName;
 use nbd_replica::Tuning;
 use nbd_service::{ClusterConfig, Failure, HostPort, LogFormat};
@@ -99,6 +100,10 @@ pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
         Some(directory) => directory,
         None => Directory::create(&plan.data_dir)?,
     };
+    if is_new {
+        // The map of an earlier cluster would make the control API refuse the new one.
+        SavedMap::in_directory(&Directory::of_control(&plan.data_dir)).forget();
+    }
     if before.as_ref() != Some(&plan.cluster) {
         directory.store(&plan.cluster)?;
     }
@@ -205,6 +210,8 @@ impl Plan {
             self.cluster_flag(),
             format!("--http={}", self.api),
             "--generated-config".to_owned(),
+            format!("--state-dir={}", Directory::of_control(&self.data_dir).display()),
+            format!("--sealing-key={}", self.data_dir.join("sealing.key").display()),
             format!("--shutdown-deadline={}", self.tuning.shutdown_deadline),
         ];
         flags.extend(self.log_flag());

@@ -61,13 +61,15 @@ mod long {
             [cluster.balancer_with(&[&state("0")]), cluster.balancer_with(&[&state("1"), &join])];
         let mut controls =
             [cluster.control_with(&[&state("2")]), cluster.control_with(&[&state("3"), &join])];
+        let forgetful = crate::views::Operator(cluster.control_without_files());
         fill(&running, "v", 1, 1);
         let mut client = running.connect("v").unwrap();
         cluster.add_node("b", &[]);
         operator.wait_for_warnings("stale_contacts", &[]);
         when_ready(&operator, "node remove a");
-        // Of all processes, only `running` and the operator's control API keep no map.
-        operator.wait_for_warnings("stale_contacts", &["stale_contacts"; 2]);
+        // Of all processes, only `running` and `forgetful` keep no map.
+        forgetful.wait_for_warnings("stale_contacts", &["stale_contacts"; 2]);
+        drop(forgetful);
         operator.run("operation watch remove-a", 0);
         cluster.at_mut(0).kill_9();
 

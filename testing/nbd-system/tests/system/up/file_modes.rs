@@ -51,8 +51,8 @@ fn data_is_private_and_replaced_settings_keep_their_rights() {
     fs::create_dir(&usual).unwrap();
     drop(Up::start(&data, &["--replicas=1"]));
     assert_eq!(mode(&parent), mode(&usual));
-    let modes = ["", "nbd-1-1", "nbd-1-1/data"].map(|name| mode(&data.join(name)));
-    assert_eq!(modes, [0o700, 0o700, 0o600]);
+    let modes = ["", "nbd-1-1", "nbd-1-1/data", "sealing.key"].map(|name| mode(&data.join(name)));
+    assert_eq!(modes, [0o700, 0o700, 0o600, 0o600]);
 
     let grow = || drop(Up::start(&data, &["--replicas=2"]));
     assert_keeps_rights(&data.join("cluster.toml"), 0o640, grow);
