@@ -24,7 +24,7 @@ use self::read_back::Share;
 use self::section::Section;
 use self::start::Start;
 use crate::limits::format::{CHUNK_BYTES, VOLUME_BYTES_MAX};
-use crate::limits::{CHECKPOINT_INTERVAL, READS_MAX};
+use crate::limits::{CHECKPOINT_INTERVAL, READS_MAX, UPLOADS_MAX};
 use crate::lock::Lock;
 use crate::manifest::{ManifestName, Remaining};
 use crate::repository::VolumeStore;
@@ -46,6 +46,8 @@ pub struct BackupOptions {
     pub full: bool,
     /// The time between two partial manifests.
     pub checkpoint_interval: Duration,
+    /// Uploads one pack at a time, which saves 32 MiB.
+    pub saves_memory: bool,
 }
 
 /// The outcome of a complete backup.
@@ -60,6 +62,8 @@ pub struct BackupReport {
     pub read_bytes: u64,
     /// The size of the packs that this run uploaded.
     pub uploaded_bytes: u64,
+    /// Whether this run found damage in earlier backups.
+    pub found_damage: bool,
     /// Damage in earlier backups, a change of the cluster, and snapshots that could not be deleted.
     pub warnings: Vec<String>,
 }
@@ -114,6 +118,7 @@ impl BackupOptions {
             read_back: false,
             full: false,
             checkpoint_interval: CHECKPOINT_INTERVAL,
+            saves_memory: false,
         }
     }
 
@@ -230,9 +235,10 @@ impl Run<'_> {
 
     /// Loads the section's earlier map, and decides which chunks to read.
     async fn prepare(&mut self, number: u64) -> Result<(Section, Plan)> {
-        let Context { volume, source, .. } = self.context;
+        let Context { volume, source, options, .. } = self.context;
         let backup = &self.report.backup;
-        let mut section = Section::new(volume, number);
+        let uploads_max = if options.saves_memory { 1 } else { UPLOADS_MAX };
+        let mut section = Section::new(volume, number, uploads_max);
         let mut losses = section.load(backup.sections.get(&number).copied()).await?;
         section.read_back(self.share, &mut losses).await?;
         for damage in losses.packs.values() {
@@ -242,6 +248,7 @@ impl Run<'_> {
         let plan = section.apply(plan.await?, losses.packs.keys().copied().collect()).await?;
         if let Some(damage) = losses.packs.values().next() {
             let count = losses.packs.len();
+            self.report.found_damage = true;
             self.report.warnings.push(format!(
                 "{damage} (damaged objects: {count}); this backup read the data again, \
                  and `nbdctl repo check` shows which older backups are affected"

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use tokio::sync::OnceCell;
 
 use crate::error::catch_damage;
 use crate::limits::FORMER_NAMES_MAX;
@@ -58,8 +59,8 @@ pub struct Home {
 #[derive(Debug)]
 pub struct Homes<'a> {
     repository: &'a Repository,
-    cluster: &'a str,
-    last_manifests: Option<BTreeMap<VolumeId, Backup>>,
+    cluster: String,
+    last_manifests: OnceCell<BTreeMap<VolumeId, Backup>>,
 }
 
 /// What a manifest records about its volume. The first release recorded only the name.
@@ -78,8 +79,8 @@ pub(crate) struct Identity {
 impl<'a> Homes<'a> {
     /// Makes no request.
     #[must_use]
-    pub fn new(repository: &'a Repository, cluster: &'a str) -> Self {
-        Self { repository, cluster, last_manifests: None }
+    pub fn new(repository: &'a Repository, cluster: &str) -> Self {
+        Self { repository, cluster: cluster.to_owned(), last_manifests: OnceCell::new() }
     }
 
     /// The home of `volume`, which has these `snapshots`. A restored volume needs `all` volumes of
@@ -88,12 +89,12 @@ impl<'a> Homes<'a> {
     /// # Errors
     /// The store fails.
     pub async fn find(
-        &mut self,
+        &self,
         volume: &LiveVolume,
         snapshots: &[Snapshot],
         all: Option<&[LiveVolume]>,
     ) -> Result<Home> {
-        let (repository, cluster) = (self.repository, self.cluster);
+        let (repository, cluster) = (self.repository, self.cluster.as_str());
         let is_own = |last: &Backup| volume.has_made(last, snapshots);
         let last_in = async |id| repository.volume(id).last_manifest(Some(cluster)).await;
 
@@ -115,10 +116,8 @@ impl<'a> Homes<'a> {
         // Most volumes still have their first name, and need no search.
         let mut own = last_in(repository.volume_id(&volume.name)).await?.filter(is_own);
         if own.is_none() {
-            if self.last_manifests.is_none() {
-                self.last_manifests = Some(repository.last_manifests(cluster).await?);
-            }
-            let known = self.last_manifests.iter().flatten();
+            let search = || repository.last_manifests(cluster);
+            let known = self.last_manifests.get_or_try_init(search).await?.iter();
             let found = known.filter(|(_, last)| is_own(last)).max_by_key(|(_, it)| it.sequence);
             // The search can be hours old.
             if let Some(id) = found.map(|(id, _)| *id) {

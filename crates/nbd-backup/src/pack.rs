@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::key::TAG_BYTES;
 use crate::limits::format::PACK_BYTES_MAX;
-use crate::limits::{SPAN_BYTES_MAX, SPAN_GAP_MAX, SPANS_MAX, UPLOADS_MAX};
+use crate::limits::{SPAN_BYTES_MAX, SPAN_GAP_MAX, SPANS_MAX};
 use crate::piece::{Compressed, Piece, Place, Role, blocking, joined};
 use crate::repository::{Download, VolumeStore};
 use crate::{Damage, Id, Key, Result, buffer};
@@ -46,6 +46,7 @@ pub(crate) struct Span {
 pub(crate) struct PackWriter {
     volume: VolumeStore,
     section: u64,
+    uploads_max: usize,
     /// The open pack. It is not yet encrypted, but has room for the tags.
     content: Vec<u8>,
     pieces: Vec<Piece>,
@@ -212,9 +213,9 @@ impl VolumeStore {
 }
 
 impl PackWriter {
-    pub(crate) fn new(volume: VolumeStore, section: u64) -> Self {
+    pub(crate) fn new(volume: VolumeStore, section: u64, uploads_max: usize) -> Self {
         let (content, pieces, uploads, sizes) = Default::default();
-        Self { volume, section, content, pieces, uploads, sizes }
+        Self { volume, section, content, pieces, uploads_max, uploads, sizes }
     }
 
     /// Closes the open pack unless it has room for a piece of `length` bytes.
@@ -244,7 +245,7 @@ impl PackWriter {
     /// Starts the upload of the open pack. Waits while too many uploads run.
     pub(crate) async fn close(&mut self) -> Result<()> {
         let Some(&Piece { place: last, .. }) = self.pieces.last() else { return Ok(()) };
-        self.wait_for_uploads(UPLOADS_MAX - 1).await?;
+        self.wait_for_uploads(self.uploads_max - 1).await?;
         self.sizes.insert(last.pack, last.end());
         let (mut content, pieces) = (mem::take(&mut self.content), mem::take(&mut self.pieces));
         let path = self.volume.pack_path(self.section, last.pack);

@@ -33,6 +33,8 @@ pub struct PruneOptions {
     pub keep_yearly: usize,
     /// Deletes all backups of a volume that runs have missed for this long.
     pub keep_deleted: Option<Duration>,
+    /// The rules of others who back up the volume. What one of them keeps, stays.
+    pub also_keep: Vec<Self>,
     /// No rule deletes these backups.
     pub spare: Vec<Id>,
     /// Deletes these backups, even the newest or a damaged one.
@@ -194,7 +196,7 @@ impl Prune<'_> {
         now: Timestamp,
     ) -> Result<BTreeSet<String>> {
         let mut ended = BTreeSet::new();
-        let Some(time) = self.options.keep_deleted else { return Ok(ended) };
+        let Some(time) = self.options.longest_keep_deleted() else { return Ok(ended) };
         let mut newest = BTreeMap::new();
         for backup in backups.iter().chain(partial) {
             newest.insert(&backup.snapshot.cluster, backup);

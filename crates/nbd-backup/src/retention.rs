@@ -1,6 +1,7 @@
 //! Decides which backups expire: by the rules of `--keep`, unless a mark keeps them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::tz::Offset;
@@ -65,6 +66,12 @@ impl PruneOptions {
         self.keep.is_some_and(|it| !it.is_none()) || self.keep_last > 0 || self.keep_yearly > 0
     }
 
+    /// `None` if someone keeps the backups of deleted volumes forever.
+    pub(crate) fn longest_keep_deleted(&self) -> Option<Duration> {
+        let mut others = self.also_keep.iter();
+        others.try_fold(self.keep_deleted?, |longest, it| Some(longest.max(it.keep_deleted?)))
+    }
+
     /// The backups of a `directory` that no rule keeps, if only those count that `counts`.
     ///
     /// The backups are in the order of their sequence numbers, so no clock decides which is the
@@ -75,11 +82,15 @@ impl PruneOptions {
         counts: impl Fn(&Backup) -> bool,
     ) -> BTreeSet<Id> {
         let mut volumes = BTreeMap::<_, Vec<_>>::new();
-        for backup in directory.iter().filter(|it| self.has_rules() && counts(it)) {
+        for backup in directory.iter().filter(|it| counts(it)) {
             let volume = (&backup.snapshot.cluster, backup.is_of_predecessor(directory));
             volumes.entry(volume).or_default().push(backup);
         }
-        volumes.into_values().flat_map(|backups| self.expired_of_volume(&backups)).collect()
+        let expired_by = |rules: &Self| -> BTreeSet<Id> {
+            let limited = volumes.values().filter(|_| rules.has_rules());
+            limited.flat_map(|backups| rules.expired_of_volume(backups)).collect()
+        };
+        self.also_keep.iter().fold(expired_by(self), |expired, it| &expired & &expired_by(it))
     }
 
     fn expired_of_volume(&self, backups: &[&Backup]) -> Vec<Id> {

@@ -3,7 +3,7 @@
 //! A record speaks only of the backups of its own cluster. So the first run of a rebuilt cluster
 //! says nothing about the volumes of the lost one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -93,11 +93,15 @@ impl Census<'_> {
             let sequence = latest.entry(origin).or_insert(0);
             *sequence = last.sequence.max(*sequence);
         }
+        let origins = BTreeSet::from_iter(all.iter().map(|volume| &volume.origin));
+        let restored = BTreeSet::from_iter(all.iter().filter_map(|volume| volume.restored_from));
         let mut deleted = BTreeMap::new();
         for (id, last) in &last_manifests {
-            let has_moved = last.origin().is_some_and(|it| latest[it] > last.sequence);
-            let is_owned = !has_moved && all.iter().any(|volume| volume.may_have_made(last));
-            if !is_owned && all.iter().all(|volume| volume.restored_from != Some(*id)) {
+            let is_owned = match last.origin() {
+                Some(origin) => latest[origin] == last.sequence && origins.contains(origin),
+                None => all.iter().any(|volume| volume.may_have_made(last)),
+            };
+            if !is_owned && !restored.contains(id) {
                 let known = previous.deleted.get(id).filter(|it| it.sequence == last.sequence);
                 // This machine's clock may be behind, but the volume existed at its last snapshot.
                 let now = Timestamp::now().max(last.snapshot.created);

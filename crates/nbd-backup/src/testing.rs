@@ -87,7 +87,7 @@ impl World {
         all: &[LiveVolume],
     ) -> Result<BackupReport> {
         let (repository, snapshots) = (self.try_open().await?, self.volume.snapshot_list());
-        let mut homes = Homes::new(&repository, self.volume.edit(|it| it.cluster));
+        let homes = Homes::new(&repository, self.volume.edit(|it| it.cluster));
         let home = homes.find(volume, &snapshots, Some(all)).await?;
         self.id = home.directory;
         (self.options.volume, self.options.home) = (volume.name.clone(), Some(home));

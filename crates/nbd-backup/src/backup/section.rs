@@ -57,8 +57,8 @@ struct Page {
 }
 
 impl Section {
-    pub(super) fn new(volume: &VolumeStore, number: u64) -> Self {
-        let (writer, map) = (PackWriter::new(volume.clone(), number), Map::default());
+    pub(super) fn new(volume: &VolumeStore, number: u64, uploads_max: usize) -> Self {
+        let (writer, map) = (PackWriter::new(volume.clone(), number, uploads_max), Map::default());
         Self { number, volume: volume.clone(), writer, map, chunk_count: 0, uploaded_bytes: 0 }
     }
 

@@ -40,6 +40,7 @@ impl Start {
             base = read(context, Some(name), &mut warnings).await?;
             base = base.filter(|it| existing.contains(&it.snapshot));
         }
+        let found_damage = !warnings.is_empty();
         let reason = match (complete.last(), &previous) {
             // Only an interrupted full backup ignores a valid base.
             _ if options.full || base.is_some() => FullReason::Requested,
@@ -108,8 +109,15 @@ impl Start {
             remaining: None,
         };
         let full = remaining.base.is_none().then_some(reason);
-        let report =
-            BackupReport { backup, full, resumed, read_bytes: 0, uploaded_bytes: 0, warnings };
+        let report = BackupReport {
+            backup,
+            full,
+            resumed,
+            read_bytes: 0,
+            uploaded_bytes: 0,
+            found_damage,
+            warnings,
+        };
         let partials = names.into_iter().filter(|name| name.partial).collect();
         Ok(Self { report, remaining, partials, share, rank, old_snapshots })
     }

@@ -33,6 +33,19 @@ async fn last_and_yearly_add_to_the_other_rules() {
 }
 
 #[tokio::test]
+async fn what_another_job_keeps_stays() {
+    let world = World::new(4096).await;
+    for _ in 0..4 {
+        world.backup().await.unwrap();
+    }
+    let last = |keep_last| PruneOptions { keep_last, ..PruneOptions::default() };
+    for (own, other, kept) in [(1, PruneOptions::default(), 4), (1, last(3), 3), (2, last(1), 2)] {
+        let options = PruneOptions { also_keep: vec![other], ..last(own) };
+        assert_eq!(world.prune_with(options).await.unwrap().kept, kept);
+    }
+}
+
+#[tokio::test]
 async fn a_kept_backup_stays_until_its_mark_is_removed() {
     let world = small_history().await;
     let (repository, first) = (world.open().await, world.backups().await[0].id);
