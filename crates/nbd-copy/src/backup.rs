@@ -2,11 +2,13 @@
 //!
 //! - `incremental`: into a repository; `source` gives it the snapshots of a volume, and
 //!   `identity` what tells the volume from its namesakes.
+//! - `job`: the same in single steps, which the control API schedules.
 //! - `directory`: into a directory of raw images.
 
 mod directory;
 pub(crate) mod identity;
 mod incremental;
+mod job;
 mod source;
 
 use std::path::Path;
@@ -16,6 +18,7 @@ use nbd_api_client::requests;
 use nbd_backup::{BackupReport, PruneOptions, Repository};
 use nbd_model::is_snapshot_name;
 
+pub use self::job::{Attempt, JobBackups, JobRules};
 use super::clone;
 use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, Invalid, NotFound, Unavailable};
@@ -125,11 +128,18 @@ async fn named(name: &str, cluster: &ManagedCluster) -> Result<Selected, Failure
 
 /// Why the present content of a volume must not count as its backup.
 fn why_unfit(volume: &Volume) -> Option<&'static str> {
+    let deleted = "it was deleted, and only stays for its snapshots";
+    why_incomplete(volume).or_else(|| volume.is_deleted_claim().then_some(deleted))
+}
+
+/// [`why_unfit`] or [`why_incomplete`].
+type WhyUnfit = fn(&Volume) -> Option<&'static str>;
+
+/// Why a volume may hold a mix of old and new data.
+fn why_incomplete(volume: &Volume) -> Option<&'static str> {
     let filler = fill::unfinished_by(volume);
     if standby::source_of(volume).is_some() {
         Some(IS_STANDBY)
-    } else if volume.is_deleted_claim() {
-        Some("it was deleted, and only stays for its snapshots")
     } else if filler == Some(FillKind::Copy) || volume.description.starts_with(clone::UNFINISHED) {
         Some("it is an unfinished copy")
     } else if filler == Some(FillKind::Restore) || volume.description.starts_with(UNFINISHED) {

@@ -20,11 +20,15 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
+    pub fn new(bytes_per_second: NonZeroU64) -> Self {
+        Self { bytes_per_second, free_at: Arc::new(Mutex::new(Instant::now())) }
+    }
+
     /// Parses bytes a second, such as `50MiB` or `50MiB/s`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let bytes_per_second = NonZeroU64::new(nbd_api_client::parse_bandwidth(text)?)
             .ok_or("the rate must be above 0; omit the option for no limit")?;
-        Ok(Self { bytes_per_second, free_at: Arc::new(Mutex::new(Instant::now())) })
+        Ok(Self::new(bytes_per_second))
     }
 
     /// Waits until `bytes` more may be read.

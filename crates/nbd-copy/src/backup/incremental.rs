@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use nbd_api::{LAST_BACKUP_LABEL, UpdateVolume, Volume, VolumeSettings};
+use nbd_api::{LAST_BACKUP_LABEL, Labels, UpdateVolume, Volume, VolumeSettings};
 use nbd_api_client::{RETRY_DELAY, requests};
 use nbd_backup::store::StoreErrorKind;
 use nbd_backup::{
@@ -14,9 +15,10 @@ use nbd_backup::{
 
 use super::identity::{RESTORED_LABEL, live, origin, restored};
 use super::source::VolumeSource;
-use super::{Selected, Selection, selected, skip, why_unfit};
+use super::{JobRules, Selected, Selection, WhyUnfit, selected, skip, why_incomplete, why_unfit};
 use crate::backup_image::BackupImage;
 use crate::endpoint::Endpoint;
+use crate::engine::lock;
 use crate::failure::Failure;
 use crate::failure::FailureKind::{NotAllowed, Other, Unavailable};
 use crate::human;
@@ -27,20 +29,32 @@ use crate::{FailedVolumes, Outcome, check_complete, manifest, verify};
 /// A new cluster gets its ID within this time.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(10);
 
-struct Run<'a> {
-    selection: &'a Selection,
-    cluster: &'a ManagedCluster,
-    cluster_id: &'a str,
-    repository: &'a Repository,
+/// What is found out once for all volumes, so that the time grows only with their number.
+#[derive(Debug)]
+pub(super) struct Shared<'a> {
+    cluster_id: String,
+    pub(super) repository: &'a Repository,
     keep: Option<&'a PruneOptions>,
+    /// Set if the cluster makes the backups by itself.
+    job: Option<&'a JobRules>,
     homes: Homes<'a>,
     /// All volumes of the cluster, once a restored volume has needed them.
-    all: Option<Vec<LiveVolume>>,
-    /// The shards for which this run has waited in vain.
-    silent_shards: BTreeSet<u32>,
+    all: OnceLock<Vec<LiveVolume>>,
+    /// The shards for which a backup has waited in vain.
+    silent_shards: Mutex<BTreeSet<u32>>,
+}
+
+/// Backs up one volume after the other.
+pub(super) struct Run<'a> {
+    shared: &'a Shared<'a>,
+    selection: &'a Selection,
+    cluster: &'a ManagedCluster,
+    repository: &'a Repository,
+    /// The list of [`Shared`], as it was when the present volume got its directory.
+    all: Option<&'a [LiveVolume]>,
     /// One for each volume with a new backup.
-    reports: Vec<BackupReport>,
-    failed: FailedVolumes,
+    pub(super) reports: Vec<BackupReport>,
+    pub(super) failed: FailedVolumes,
 }
 
 pub(super) async fn run(
@@ -57,32 +71,14 @@ pub(super) async fn run(
         tokio::time::sleep(RETRY_DELAY).await;
         (volumes, missing) = selected(selection, cluster, &mut failed).await?;
     }
-    let cluster_id = &cluster_id(cluster).await?;
-    let (homes, (all, silent_shards, reports)) =
-        (Homes::new(repository, cluster_id), Default::default());
-    let mut run = Run {
-        selection,
-        cluster,
-        cluster_id,
-        repository,
-        keep,
-        homes,
-        all,
-        silent_shards,
-        reports,
-        failed,
-    };
+    let shared = Shared::new(repository, keep, None, cluster).await?;
+    let mut run = Run { failed, ..shared.run(selection, cluster) };
     for selected in volumes {
-        let Volume { name, shard, .. } = selected.volume.clone();
+        let name = selected.volume.name.clone();
         let Err(failure) = run.save(selected).await else { continue };
-        if failure.kind() == Unavailable {
-            run.silent_shards.insert(shard);
-        }
         cluster.add_failure(&mut run.failed, &name, failure, Some(repository)).await?;
     }
-    // Clusters without an ID cannot be told apart.
-    let is_survey = selection.names.is_empty() && !cluster_id.is_empty();
-    let recorded = if is_survey { run.record_deletions().await } else { Ok(()) };
+    let recorded = run.record_deletions().await;
     let result = run.failed.check("remove the cause, and repeat the command");
     Ok(Outcome {
         done: run.reports,
@@ -121,15 +117,55 @@ fn explain(error: Error) -> Failure {
     }
 }
 
+impl<'a> Shared<'a> {
+    pub(super) async fn new(
+        repository: &'a Repository,
+        keep: Option<&'a PruneOptions>,
+        job: Option<&'a JobRules>,
+        cluster: &ManagedCluster,
+    ) -> Result<Self, Failure> {
+        let cluster_id = cluster_id(cluster).await?;
+        let homes = Homes::new(repository, &cluster_id);
+        let (all, silent_shards) = Default::default();
+        Ok(Self { cluster_id, repository, keep, job, homes, all, silent_shards })
+    }
+
+    pub(super) fn run<'b>(
+        &'b self,
+        selection: &'b Selection,
+        cluster: &'b ManagedCluster,
+    ) -> Run<'b> {
+        let (all, reports, failed) = Default::default();
+        Run { shared: self, selection, cluster, repository: self.repository, all, reports, failed }
+    }
+
+    /// The rules of the other jobs that cover a volume with these labels.
+    fn also_keep(&self, labels: &Labels) -> Vec<PruneOptions> {
+        let covers = |wanted: &Labels| wanted.iter().all(|(name, it)| labels.get(name) == Some(it));
+        let others = self.job.into_iter().flat_map(|job| &job.others);
+        others.filter(|(wanted, _)| covers(wanted)).map(|(_, keep)| keep.clone()).collect()
+    }
+}
+
 impl Run<'_> {
     /// Backs up the present content of a volume or its chosen snapshot, and then applies `--keep`.
-    async fn save(
+    pub(super) async fn save(&mut self, selected: Selected) -> Result<(), Failure> {
+        let shard = selected.volume.shard;
+        let saved = self.store_and_prune(selected).await;
+        if saved.as_ref().is_err_and(|failure| failure.kind() == Unavailable) {
+            lock(&self.shared.silent_shards).insert(shard);
+        }
+        saved
+    }
+
+    async fn store_and_prune(
         &mut self,
         Selected { volume: listed, snapshot }: Selected,
     ) -> Result<(), Failure> {
-        let Self { selection, cluster, cluster_id, repository, .. } = *self;
+        let Self { shared, selection, cluster, repository, .. } = *self;
         let (name, progress) = (&listed.name, &cluster.progress);
-        if self.silent_shards.contains(&listed.shard)
+        let is_silent = lock(&shared.silent_shards).contains(&listed.shard);
+        if is_silent
             && let Err(failure) = cluster.send(requests::volume(name).once()).await
             && failure.kind() == Unavailable
         {
@@ -142,10 +178,13 @@ impl Run<'_> {
             progress.warn(&format!("{} was deleted", human::name(name)));
             return Ok(());
         };
+        // Only labels say that a claim was deleted, and a project can set them.
+        let why_unfit: WhyUnfit = if shared.job.is_some() { why_incomplete } else { why_unfit };
         if let Some(why) = why_unfit(&volume) {
             return skip(selection, &volume, why, progress);
         }
-        let source = VolumeSource::new(cluster, cluster_id, &volume, repository.id());
+        let source =
+            VolumeSource::new(cluster, &shared.cluster_id, &volume, repository.id(), why_unfit);
         let report = match self.store(&volume, snapshot, &source).await {
             Ok(report) => report,
             Err(failure) => {
@@ -156,11 +195,13 @@ impl Run<'_> {
         self.record(&volume, &report.backup).await;
         let directory = repository.directory_of(&report.backup);
         self.reports.push(report);
-        if let Some(keep) = self.keep.filter(|keep| keep.has_rules()) {
+        if let Some(keep) = shared.keep.filter(|keep| keep.has_rules()) {
             // A run can back up several snapshots of one volume, and reports them all.
             let reported = self.reports.iter().map(|it| &it.backup);
             let spare = reported.filter(|it| it.volume == *name).map(|it| it.id).collect();
-            let (options, state) = (PruneOptions { spare, ..keep.clone() }, self.state_directory());
+            let also_keep = shared.also_keep(&volume.labels);
+            let options = PruneOptions { spare, also_keep, ..keep.clone() };
+            let state = self.state_directory();
             let pruned = prune(repository, directory, name, &options, state, progress).await;
             if let Err(failure) = pruned {
                 let failure = failure.note("the backup is complete; only --keep has failed");
@@ -181,7 +222,7 @@ impl Run<'_> {
         chosen: Option<nbd_api::Snapshot>,
         source: &VolumeSource<'_>,
     ) -> Result<BackupReport, Failure> {
-        let (cluster, name) = (self.cluster, human::name(&volume.name));
+        let (shared, cluster, name) = (self.shared, self.cluster, human::name(&volume.name));
         let snapshot = chosen.map(|chosen| source.introduce(chosen));
         if let Some(snapshot) = &snapshot {
             // Another cluster can have a snapshot with this name and id.
@@ -189,12 +230,16 @@ impl Run<'_> {
             source.require_whole(snapshot).await?;
         }
         let live = live(volume, self.repository.id());
-        if live.restored_from.is_some() && self.all.is_none() {
-            self.all = self.list_all().await?;
+        if live.restored_from.is_some()
+            && shared.all.get().is_none()
+            && let Some(all) = self.list_all().await?
+        {
+            shared.all.get_or_init(|| all);
         }
-        let home = self.homes.find(&live, &source.list().await?, self.all.as_deref()).await?;
+        self.all = shared.all.get().map(Vec::as_slice);
+        let home = shared.homes.find(&live, &source.list().await?, self.all).await?;
         if let Some((_, backup)) = restored(volume, self.repository.id())
-            && let Some(last) = self.homes.keep_unrestored(&home, backup).await?
+            && let Some(last) = shared.homes.keep_unrestored(&home, backup).await?
         {
             cluster.progress.warn(&format!(
                 "note: {name} was restored from an older backup of a deleted volume; the last one \
@@ -209,18 +254,22 @@ impl Run<'_> {
             cluster.progress.warn(&format!("warning: {name}: {damage}; its backups start anew"));
         }
         let (directory, settings) = (home.directory, VolumeSettings::from(volume.clone()).into());
+        let is_unreadable = home.unreadable.is_some();
         let options = &BackupOptions {
             home: Some(home),
             snapshot,
             read_back: true,
+            saves_memory: shared.job.is_some(),
             full: cluster.options.restart,
             ..BackupOptions::new(&volume.name, settings)
         };
         let mut report = self.copy(source, directory, options).await?;
+        report.found_damage |= is_unreadable;
         let again = async |report: &mut BackupReport| {
             let later = self.copy(source, directory, options).await?;
             report.read_bytes += later.read_bytes;
             report.uploaded_bytes += later.uploaded_bytes;
+            report.found_damage |= later.found_damage;
             report.backup = later.backup;
             Ok::<_, Failure>(())
         };
@@ -250,24 +299,30 @@ impl Run<'_> {
     }
 
     /// Records which volumes are gone, and lets their backups expire on request.
-    async fn record_deletions(&mut self) -> Result<(), Failure> {
+    pub(super) async fn record_deletions(&mut self) -> Result<(), Failure> {
+        let shared = self.shared;
+        // Clusters without an ID cannot be told apart.
+        if !self.selection.names.is_empty() || shared.cluster_id.is_empty() {
+            return Ok(());
+        }
         let (repository, progress) = (self.repository, &self.cluster.progress);
         let recorded = async {
-            let census = repository.census(self.cluster_id).await?;
+            let census = repository.census(&shared.cluster_id).await?;
             let Some(all) = self.list_all().await? else { return Ok(Vec::new()) };
             Ok::<_, Failure>(census.record(&all).await?)
         };
         let deleted = recorded.await.map_err(|failure| {
             failure.note("the backups are complete; only the record of deleted volumes has failed")
         })?;
-        let Some(time) = self.keep.and_then(|keep| keep.keep_deleted) else { return Ok(()) };
-        let options = PruneOptions { keep_deleted: Some(time), ..PruneOptions::default() };
+        let Some(time) = shared.keep.and_then(|keep| keep.keep_deleted) else { return Ok(()) };
+        let mut options = PruneOptions { keep_deleted: Some(time), ..PruneOptions::default() };
         for (directory, name, settings) in deleted {
             // Another job, with another time, may be in charge of the other volumes.
             let labels = &self.selection.labels;
             if labels.iter().any(|(label, value)| settings.labels.get(label) != Some(value)) {
                 continue;
             }
+            options.also_keep = shared.also_keep(&settings.labels);
             let state = self.state_directory();
             let pruned = prune(repository, directory, &name, &options, state, progress).await;
             if let Err(failure) = pruned {
@@ -277,8 +332,9 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// A job has none, because its locks must have the same holder on each machine.
     fn state_directory(&self) -> Option<&Path> {
-        self.cluster.options.state_directory.as_deref().ok()
+        self.cluster.options.state_directory.as_deref().ok().filter(|_| self.shared.job.is_none())
     }
 
     /// Backs up one snapshot.

@@ -9,7 +9,7 @@ use nbd_backup::{ChangedRange, Changes, Id, Snapshot, Source, SourceError};
 use tokio::sync::Mutex;
 
 use super::identity::{identity_of, origin};
-use super::{IS_IMPORTING, refusal, why_unfit};
+use super::{IS_IMPORTING, WhyUnfit, refusal};
 use crate::claim;
 use crate::endpoint::Endpoint;
 use crate::engine::lock;
@@ -24,6 +24,7 @@ pub(super) struct VolumeSource<'a> {
     volume: &'a Volume,
     /// The value of [`BACKUP_LABEL`].
     repository: String,
+    why_unfit: WhyUnfit,
     /// Why the volume has turned out to be unfit for a backup.
     pub(super) unfit: OnceLock<&'static str>,
     /// The snapshots that the repository has been told of.
@@ -38,9 +39,10 @@ impl<'a> VolumeSource<'a> {
         cluster_id: &'a str,
         volume: &'a Volume,
         repository: Id,
+        why_unfit: WhyUnfit,
     ) -> Self {
         let ((unfit, known, attached), repository) = (Default::default(), repository.to_string());
-        Self { cluster, cluster_id, volume, repository, unfit, known, attached }
+        Self { cluster, cluster_id, volume, repository, why_unfit, unfit, known, attached }
     }
 
     /// Attaches `snapshot` at the first call.
@@ -80,7 +82,7 @@ impl<'a> VolumeSource<'a> {
             let message = "another volume has got this name during the backup";
             return Err(Failure::new(Conflict, message).hint("repeat the command"));
         }
-        why_unfit(&volume).map_or(Ok(()), |why| Err(self.refuse(why)))
+        (self.why_unfit)(&volume).map_or(Ok(()), |why| Err(self.refuse(why)))
     }
 
     /// Fails if the snapshot shows the middle of an import.

@@ -1,0 +1,105 @@
+//! The steps of a backup job. The caller decides their order, and may run several at once.
+
+use nbd_api::{Labels, Volume};
+use nbd_api_client::requests;
+use nbd_backup::{BackupReport, PruneOptions, Repository};
+
+use super::identity::origin;
+use super::incremental::Shared;
+use super::{Selected, Selection};
+use crate::FailureKind::{NotFound, Unavailable};
+use crate::{Call, Failure, ManagedCluster};
+
+/// Which volumes a job covers, and which of their backups stay.
+#[derive(Debug, Clone, Default)]
+pub struct JobRules {
+    pub labels: Labels,
+    pub keep: PruneOptions,
+    /// The same of the repository's other jobs. No job deletes a backup that another keeps.
+    pub others: Vec<(Labels, PruneOptions)>,
+}
+
+/// How the backup of one volume has ended.
+#[derive(Debug)]
+pub enum Attempt {
+    Saved {
+        report: Box<BackupReport>,
+        /// The result of deleting older backups.
+        pruned: Result<(), Failure>,
+    },
+    /// The volume was deleted or renamed.
+    Gone,
+    Failed(Failure),
+    /// The repository or the cluster does not answer, so other volumes would fail too.
+    Outage(Failure),
+}
+
+/// The backups of one run. Give each call its own cluster, to follow and cancel it separately.
+#[derive(Debug)]
+pub struct JobBackups<'a> {
+    shared: Shared<'a>,
+    labels: &'a Labels,
+}
+
+impl<'a> JobBackups<'a> {
+    /// All locks get the [holder](Repository::with_holder) of `repository`.
+    pub fn begin<'b>(
+        repository: &'a Repository,
+        rules: &'a JobRules,
+        cluster: &'b ManagedCluster,
+    ) -> Call<'b, Self>
+    where
+        'a: 'b,
+    {
+        cluster.progress.call(async move {
+            let shared = Shared::new(repository, Some(&rules.keep), Some(rules), cluster).await?;
+            Ok(Self { shared, labels: &rules.labels })
+        })
+    }
+
+    /// Backs up the present content of a volume, and prunes it. Only a cancellation is an error.
+    pub fn save<'b>(
+        &'b self,
+        volume: &'b Volume,
+        cluster: &'b ManagedCluster,
+    ) -> Call<'b, Attempt> {
+        cluster.progress.call(async move {
+            let name = &volume.name;
+            // With its name in the selection, an unfit volume fails instead of being left out.
+            let selection = Selection { names: vec![name.clone()], labels: Vec::new() };
+            let mut run = self.shared.run(&selection, cluster);
+            let result = run.save(Selected { volume: volume.clone(), snapshot: None }).await;
+            let failure = match (run.reports.pop(), result) {
+                (Some(report), result) if report.backup.origin() == Some(&origin(volume)) => {
+                    let allowed = run.failed.check("the store refuses to delete old backups");
+                    let (report, pruned) = (Box::new(report), result.and(allowed));
+                    return Ok(Attempt::Saved { report, pruned });
+                }
+                (None, Err(failure)) => failure,
+                _ => return Ok(Attempt::Gone),
+            };
+            if failure.kind() == Unavailable {
+                let repository = Some(self.shared.repository);
+                let added = cluster.add_failure(&mut run.failed, name, failure.clone(), repository);
+                return Ok(added.await.map_or_else(Attempt::Outage, |()| Attempt::Failed(failure)));
+            }
+            let found = cluster.send(requests::volume(name).once()).await;
+            if found.is_err_and(|it| it.kind() == NotFound) {
+                return Ok(Attempt::Gone);
+            }
+            run.failed.report(name, &failure, &cluster.progress);
+            Ok(Attempt::Failed(failure))
+        })
+    }
+
+    /// Records which volumes are gone, and lets their backups expire if the rules say so.
+    pub fn record_deletions<'b>(&'b self, cluster: &'b ManagedCluster) -> Call<'b, ()> {
+        cluster.progress.call(async move {
+            let labels = Vec::from_iter(self.labels.clone());
+            let selection = Selection { names: Vec::new(), labels };
+            let mut run = self.shared.run(&selection, cluster);
+            run.record_deletions().await?;
+            run.failed.check("cannot delete the expired backups of deleted volumes")
+        })
+    }
+}
