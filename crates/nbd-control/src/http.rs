@@ -25,6 +25,7 @@ mod history;
 mod idempotency;
 mod input;
 mod invitations;
+mod jobs;
 mod location;
 mod naming;
 mod nodes;
@@ -118,6 +119,9 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(nodes::cordon))
         .routes(routes!(nodes::uncordon))
         .routes(routes!(nodes::drain))
+        .routes(routes!(jobs::list, jobs::add))
+        .routes(routes!(jobs::remove))
+        .routes(routes!(jobs::run))
         .routes(routes!(operations::list))
         .routes(routes!(operations::get, operations::cancel))
         .routes(routes!(operations::events))

@@ -6,6 +6,7 @@
 //! | `control_request_seconds` | `method`, `route` | histogram: time until the response starts |
 //! | `cluster_id_conflicts_total` | | contacts with processes of another cluster |
 //! | `control_streams` | | event streams open now |
+//! | `control_backups_total` | `result` | attempts of jobs to back up a volume: `ok`, `failed` |
 //! | `token_file_last_reload_successful` | | 0 while the token file has a problem, otherwise 1 |
 //!
 //! `route` is the route's template (`/api/v1/volumes/{name}`), or `none` for unknown paths. Clients
@@ -32,12 +33,17 @@ pub(crate) fn describe() {
     nbd_rpc::Security::describe_metrics();
     describe_histogram!("control_request_seconds", Unit::Seconds, "Time to answer a request.");
     describe_counter!("control_requests_total", "Requests answered, by status.");
+    describe_counter!("control_backups_total", "Attempts of jobs to back up a volume.");
     describe_gauge!("control_streams", "Event streams that are open.");
     describe_gauge!("token_file_last_reload_successful", "0 if the token file is broken, else 1.");
 }
 
 pub(crate) fn token_file_checked(is_valid: bool) {
     gauge!("token_file_last_reload_successful").set(u8::from(is_valid));
+}
+
+pub(crate) fn backup_ended(is_ok: bool) {
+    counter!("control_backups_total", "result" => if is_ok { "ok" } else { "failed" }).increment(1);
 }
 
 /// Records a completed request.

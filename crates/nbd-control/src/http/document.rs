@@ -29,6 +29,7 @@ use crate::limits::RETRY_AFTER_S;
         (name = "volumes", description = "Named block devices."),
         (name = "snapshots", description = "Read-only states of volumes."),
         (name = "sessions", description = "The clients of volumes."),
+        (name = "jobs", description = "Backups that the cluster makes by itself."),
         (name = "shards", description = "Parts of the cluster, and their replicas."),
         (name = "nodes", description = "The processes that hold replicas."),
         (name = "operations", description = "Long-running operations."),

@@ -2,6 +2,7 @@
 //! format.
 
 mod access;
+mod jobs;
 
 use nbd_api::operation::ProgressUnit;
 use nbd_api::restart::{
@@ -664,6 +665,7 @@ pub(super) fn examples() -> Vec<Example> {
         operations("watchOperation").gets(&event()),
     ];
     examples.extend(access::examples());
+    examples.extend(jobs::examples());
     examples.extend(snapshot_examples());
     examples.extend(placement_examples());
     examples.extend(restart_examples());

@@ -1,0 +1,55 @@
+//! The backup jobs that the cluster runs by itself. docs/internals/JOBS.md explains the design.
+//!
+//! - `record`: what shard 0 stores; `coverage`: its part that says which volumes are behind.
+//! - `schedule`: when a run is due.
+//! - `runner`: holds the lease of a job, and starts and ends its runs.
+//! - `pass`: tries each volume once; `volumes` lists them; `tally` counts the results.
+//! - `changes`: what callers ask for; `views` and `health`: what they see.
+
+mod changes;
+mod coverage;
+mod health;
+mod pass;
+mod record;
+mod runner;
+mod schedule;
+mod tally;
+#[cfg(test)]
+mod tests;
+mod views;
+mod volumes;
+
+use tokio::sync::Semaphore;
+
+pub(crate) use self::changes::{add, cancel, remove, request};
+pub(crate) use self::health::warnings;
+use self::record::Jobs;
+pub(crate) use self::runner::keep;
+pub(crate) use self::views::{list, operations};
+use crate::service::state::Api;
+
+/// The backups that a process makes at once, with about 90 MiB each. A job makes two, so one slow
+/// job cannot hold up the others.
+const BACKUPS_MAX: usize = 3;
+
+/// What the jobs of one process share.
+#[derive(Debug)]
+pub(crate) struct State {
+    backups: Semaphore,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self { backups: Semaphore::new(BACKUPS_MAX) }
+    }
+}
+
+/// The names of the jobs that use a repository.
+pub(crate) fn using(api: &Api, repository: &str) -> Vec<String> {
+    api.stored::<Jobs>().using(repository).map(|job| job.name().to_owned()).collect()
+}
+
+/// The name of a job's lease, of its notes, and of the holder of its locks.
+fn topic(job: &str) -> String {
+    format!("job {job}")
+}

@@ -1,0 +1,73 @@
+//! The changes that callers make. They only write the record, which the runner follows.
+
+use jiff::Timestamp;
+use nbd_api::Operation;
+use nbd_api::job::{Job, JobSettings};
+use nbd_rpc::v1::Event;
+
+use super::record::{Jobs, RunState, check};
+use super::{views, volumes};
+use crate::repositories;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
+
+pub(crate) async fn add(
+    api: &Scope,
+    settings: &JobSettings,
+    may_replace: bool,
+) -> Result<Job, ErrorResponse> {
+    check(settings)?;
+    let JobSettings { name, repository, labels, .. } = settings;
+    let count = volumes::count(api, labels).await;
+    let added = api.change_stored(|jobs: &mut Jobs| {
+        if !repositories::exists(api, repository) {
+            let detail =
+                format!("the cluster has no repository {repository}: see `nbdctl repo add`");
+            return Err(ErrorResponse::not_found(detail));
+        }
+        let before = jobs.add(settings, may_replace, Timestamp::now())?;
+        let job = jobs.get_mut(name)?;
+        job.matches_nothing = count == Some(0) && !labels.is_empty();
+        Ok((before, job.clone()))
+    });
+    let (before, job) = added.await?;
+    let what = format!("the job {name} for the repository {repository}");
+    match before {
+        None => api.record(Event::new("job_added", format!("added {what}"))),
+        Some(before) if before == *settings => {}
+        Some(_) => api.record(Event::new("job_changed", format!("changed {what}"))),
+    }
+    Ok(views::view(api, job, count))
+}
+
+pub(crate) async fn remove(api: &Scope, name: &str) -> Result<(), ErrorResponse> {
+    api.change_stored(|stored: &mut Jobs| {
+        stored.get_mut(name)?;
+        stored.jobs.retain(|job| job.name() != name);
+        Ok(())
+    })
+    .await?;
+    api.record(Event::new("job_removed", format!("removed the job {name}")));
+    Ok(())
+}
+
+/// Asks for a run. Requests share a run that has not started yet.
+pub(crate) async fn request(api: &Scope, name: &str) -> Result<Operation, ErrorResponse> {
+    let requested = api.change_stored(|jobs: &mut Jobs| {
+        let job = jobs.get_mut(name)?;
+        Ok((job.request(), job.clone()))
+    });
+    let (number, job) = requested.await?;
+    api.record(Event::new("job_requested", format!("asked for a run of the job {name}")));
+    Ok(views::operation(api, &job, number, RunState::Requested))
+}
+
+/// Cancels the run with this operation ID. The next run continues its unfinished backups.
+pub(crate) async fn cancel(api: &Scope, id: &str) -> Result<(), ErrorResponse> {
+    let run = views::parse_id(id).filter(|_| api.caller.project.is_none());
+    let (name, number) = run.ok_or_else(|| ErrorResponse::not_found("no operation has this id"))?;
+    if api.change_stored(|jobs: &mut Jobs| Ok(jobs.get_mut(name)?.cancel(number))).await? {
+        return Ok(());
+    }
+    Err(ErrorResponse::conflict("the operation cannot be cancelled: the run has ended"))
+}

@@ -1,0 +1,55 @@
+//! The warnings about jobs. They come from the record and the time, so they need no runner.
+
+use jiff::{SignedDuration, Timestamp};
+use nbd_api::HealthWarning;
+
+use super::record::{Jobs, StoredJob};
+use super::views::summary;
+use crate::service::state::Api;
+
+/// Nothing shows when a person has dealt with damage, so its warning ends after this time.
+const DAMAGE_SHOWN: SignedDuration = SignedDuration::from_hours(24);
+
+pub(crate) fn warnings(api: &Api) -> Vec<HealthWarning> {
+    api.stored::<Jobs>().jobs.iter().flat_map(|job| of_job(job, Timestamp::now())).collect()
+}
+
+pub(super) fn of_job(job: &StoredJob, now: Timestamp) -> Vec<HealthWarning> {
+    let (name, mut all) = (job.name(), Vec::new());
+    let mut warn = |kind: &str, message: String, advice: &str| {
+        let (kind, peer, advice) = (kind.to_owned(), Some(name.to_owned()), advice.to_owned());
+        all.push(HealthWarning { kind, node: None, peer, message, advice });
+    };
+    if job.matches_nothing {
+        let message = format!("the labels of job {name} match no volume, so it backs up nothing");
+        let advice = "compare `nbdctl job list` with `nbdctl volume list`";
+        warn("job_matches_nothing", message, advice);
+    } else if let Some((_, run)) = job.last.as_ref().filter(|(_, run)| run.error.is_some()) {
+        let advice = format!("remove the cause, and run `nbdctl job run {name} --wait`");
+        warn("job_failing", summary(name, run), &advice);
+    }
+    if job.is_overdue(now) {
+        let since = job.coverage.since();
+        let what = match &job.coverage.first {
+            Some(volume) => format!("volume {volume}"),
+            None => "all its volumes".to_owned(),
+        };
+        let message =
+            format!("job {name} is overdue: it has not backed up {what} since {since:.0}");
+        let advice = "`nbdctl job list` shows whether it runs or fails. A volume gets no backup \
+                      while its import, copy or restore is unfinished";
+        warn("job_overdue", message, advice);
+    }
+    if let Some((found, volume)) = &job.damage
+        && now.duration_since(*found).abs() < DAMAGE_SHOWN
+    {
+        let advice = "the data was stored again; `nbdctl repo check` shows the affected backups";
+        warn("backup_damaged", damage(job, volume), advice);
+    }
+    all
+}
+
+pub(super) fn damage(job: &StoredJob, volume: &str) -> String {
+    let (name, repository) = (job.name(), &job.settings.repository);
+    format!("job {name} has found damaged backups of volume {volume} in repository {repository}")
+}

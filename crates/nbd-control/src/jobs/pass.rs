@@ -1,0 +1,270 @@
+//! Tries once to back up each volume that has no backup of the current run.
+
+use std::collections::VecDeque;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_access::Principal;
+use nbd_api::Volume;
+use nbd_copy::backup::{Attempt, JobBackups};
+use nbd_copy::{Call, Failure, FailureKind, ManagedCluster, Progress, RateLimit};
+use nbd_copy::{check_complete, human};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::record::{Jobs, Outcome, StoredJob};
+use super::schedule::period;
+use super::tally::Tally;
+use super::topic;
+use super::volumes::{Covered, covered, key, short_name};
+use crate::copies::{self, Connection};
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
+use crate::{metrics, repositories};
+
+/// The machine of the previous runner may have led a shard.
+const ELECTION_WAIT: Duration = Duration::from_secs(20);
+
+/// Another job or a timer may have the lock of a volume, which mostly ends within seconds.
+const CONFLICT_RETRIES: u32 = 3;
+
+/// A step may go without progress for this long, plus the time to read back its volume.
+const STALL_MIN: Duration = Duration::from_mins(15);
+const READ_BACK_BYTES_PER_SECOND: u64 = 20 << 20;
+
+/// A backup reads back the packs for at most this much of a volume between two signs of progress.
+const READ_BACK_BYTES_MAX: u64 = 256 << 30;
+
+/// A backup gives way to other volumes after one period of its job, but not before this time.
+const TURN_MIN: Duration = Duration::from_hours(1);
+
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) struct Pass {
+    pub(super) api: Arc<Api>,
+    pub(super) job: StoredJob,
+    pub(super) tally: Arc<Mutex<Tally>>,
+    /// Makes the backups save their work and release their locks. The outcome means nothing then.
+    pub(super) stop: CancellationToken,
+}
+
+/// What the two concurrent backups share.
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<Volume>,
+    /// The volumes that were deleted or renamed, which is no failure.
+    gone: u64,
+    error: Option<String>,
+    has_outage: bool,
+}
+
+/// The way to the cluster.
+struct Source {
+    connection: Connection,
+    limit: Option<RateLimit>,
+    subject: String,
+}
+
+impl Source {
+    fn cluster(&self) -> (ManagedCluster, Arc<Progress>) {
+        let progress = copies::progress(self.subject.clone());
+        (self.connection.cluster(Arc::clone(&progress), self.limit.clone()), progress)
+    }
+}
+
+impl Pass {
+    pub(super) async fn run(self) -> Outcome {
+        let Covered { mut volumes, missing_shards } = match self.list().await {
+            Ok(covered) => covered,
+            Err(error) => return Outcome { error: Some(detail(&error)), ..Outcome::default() },
+        };
+        let queue = Mutex::new(self.plan(&mut volumes));
+        let ended = self.back_up(&queue).await;
+
+        let (queue, tally, listed) = (queue.into_inner(), self.tally.lock(), volumes.len());
+        let is_complete = missing_shards.is_empty();
+        let matches_nothing = is_complete && listed == 0 && !self.job.settings.labels.is_empty();
+        volumes.retain(|volume| !tally.has(key(volume)));
+        let unsaved = volumes.iter().filter(|volume| volume.fill.is_none()).count() as u64;
+        let errors = [
+            queue.error,
+            ended.as_ref().err().map(detail),
+            check_complete(&missing_shards).err().map(message),
+            tally.prune_error.clone(),
+            matches_nothing.then(|| "no volume has the job's labels".to_owned()),
+        ];
+        Outcome {
+            succeeded: (listed - volumes.len()) as u64,
+            failed: unsaved.saturating_sub(queue.gone),
+            uploaded_bytes: tally.note.uploaded_bytes,
+            error: errors.into_iter().flatten().next(),
+            missed: is_complete.then_some(volumes),
+            matches_nothing,
+            damaged: tally.note.damaged.clone(),
+        }
+    }
+
+    async fn list(&self) -> Result<Covered, ErrorResponse> {
+        let started_at = Instant::now();
+        loop {
+            let found = covered(&self.api, &self.job.settings.labels).await;
+            let is_complete = found.as_ref().is_ok_and(|it| it.missing_shards.is_empty());
+            if is_complete || started_at.elapsed() > ELECTION_WAIT || self.stop.is_cancelled() {
+                return found;
+            }
+            sleep(WATCH_INTERVAL).await;
+        }
+    }
+
+    /// Volumes that have failed before come last. Unfinished ones wait for a later pass.
+    fn plan(&self, volumes: &mut [Volume]) -> Queue {
+        let coverage = &self.job.coverage;
+        volumes.sort_by_cached_key(|it| (coverage.behind_since(it).is_some(), it.created, key(it)));
+        let ready = volumes.iter().filter(|volume| volume.fill.is_none());
+        let mut tally = self.tally.lock();
+        tally.begin(ready.clone().map(key).collect());
+        let waiting = ready.filter(|volume| !tally.has(key(volume))).cloned().collect();
+        Queue { waiting, ..Queue::default() }
+    }
+
+    async fn back_up(&self, queue: &Mutex<Queue>) -> Result<(), ErrorResponse> {
+        let (api, settings, subject) = (&self.api, &self.job.settings, topic(self.job.name()));
+        let has_recorded = self.tally.lock().has_recorded_deletions;
+        if has_recorded && queue.lock().waiting.is_empty() {
+            return Ok(());
+        }
+        let rules = api.stored::<Jobs>().rules(settings)?;
+        // With one holder for all runners, none waits for the locks of a dead one.
+        let repository = repositories::open(api, &settings.repository).await?.with_holder(&subject);
+        let caller = Principal { project: None, name: subject.clone() };
+        let connection = copies::connect(api, caller, false).await?;
+        let limit = settings.limit_rate.and_then(NonZeroU64::new).map(RateLimit::new);
+        let source = Source { connection, limit, subject };
+
+        let (cluster, progress) = source.cluster();
+        let begin = JobBackups::begin(&repository, &rules, &cluster);
+        let backups = self.watch(begin, &progress, 0).await?;
+        tokio::join!(self.work(queue, &backups, &source), self.work(queue, &backups, &source));
+        let has_outage = queue.lock().has_outage;
+        if !has_recorded && !has_outage {
+            self.watch(backups.record_deletions(&cluster), &progress, 0).await?;
+            self.tally.lock().has_recorded_deletions = true;
+        }
+        Ok(())
+    }
+
+    /// Backs up one waiting volume after the other.
+    async fn work(&self, queue: &Mutex<Queue>, backups: &JobBackups<'_>, source: &Source) {
+        loop {
+            let Some(volume) = queue.lock().waiting.pop_front() else { return };
+            let _permit = tokio::select! {
+                biased;
+                () = self.stop.cancelled() => return,
+                permit = self.api.jobs.backups.acquire() => permit,
+            };
+            let attempt = self.save(&volume, backups, source).await;
+            self.count(&volume, attempt, &mut queue.lock());
+        }
+    }
+
+    async fn save(&self, volume: &Volume, backups: &JobBackups<'_>, source: &Source) -> Attempt {
+        let mut retries = 0..CONFLICT_RETRIES;
+        loop {
+            let (cluster, progress) = source.cluster();
+            let attempt = self.watch(backups.save(volume, &cluster), &progress, volume.size).await;
+            match attempt.unwrap_or_else(Attempt::Failed) {
+                Attempt::Failed(it) if is_conflict(&it) && retries.next().is_some() => {}
+                attempt => return attempt,
+            }
+            // Two runs that lock at the same moment both yield.
+            sleep(Duration::from_millis(200 + rand::random::<u64>() % 1000)).await;
+        }
+    }
+
+    fn count(&self, volume: &Volume, attempt: Attempt, queue: &mut Queue) {
+        let (name, mut tally) = (short_name(volume), self.tally.lock());
+        tally.note.tried += 1;
+        let error = match attempt {
+            Attempt::Saved { report, pruned } => {
+                tally.add(key(volume));
+                tally.note.uploaded_bytes += report.uploaded_bytes;
+                // After a conflict with another run, old backups only stay a period longer.
+                if let Some(cause) = pruned.err().filter(|it| !is_conflict(it)).map(message) {
+                    let error = format!("{name} has its backup, but older ones stay: {cause}");
+                    tally.prune_error.get_or_insert(error);
+                }
+                if report.found_damage {
+                    tally.note.damaged = Some(name);
+                }
+                return metrics::backup_ended(true);
+            }
+            Attempt::Gone => {
+                queue.gone += 1;
+                return;
+            }
+            Attempt::Failed(failure) if failure.kind() == FailureKind::Cancelled => return,
+            Attempt::Failed(failure) => format!("volume {name}: {}", message(failure)),
+            Attempt::Outage(failure) => {
+                queue.waiting.clear();
+                queue.has_outage = true;
+                message(failure)
+            }
+        };
+        queue.error.get_or_insert(error);
+        metrics::backup_ended(false);
+    }
+
+    /// Runs a step for a volume of `size` bytes. Cancels it if it holds up the other volumes.
+    async fn watch<T>(
+        &self,
+        mut step: Call<'_, T>,
+        progress: &Progress,
+        size: u64,
+    ) -> Result<T, Failure> {
+        let reason = tokio::select! {
+            biased;
+            () = self.stop.cancelled() => None,
+            result = &mut step => return result,
+            reason = self.overrun(progress, size) => Some(Failure::new(FailureKind::Other, reason)),
+        };
+        progress.cancel();
+        step.await.map_err(|failure| reason.unwrap_or(failure))
+    }
+
+    /// Counts the bytes of a step until it has taken too long, and then says why.
+    async fn overrun(&self, progress: &Progress, size: u64) -> String {
+        let read_back = size.min(READ_BACK_BYTES_MAX) / READ_BACK_BYTES_PER_SECOND;
+        let patience = STALL_MIN + Duration::from_secs(read_back);
+        let turn = period(&self.job.settings).unsigned_abs().max(TURN_MIN);
+        let (started_at, mut advanced_at, mut seen) = (Instant::now(), Instant::now(), (0, 0));
+        while advanced_at.elapsed() < patience {
+            sleep(WATCH_INTERVAL).await;
+            let bytes = progress.bytes();
+            if bytes == seen {
+                continue;
+            }
+            self.tally.lock().note.read_bytes += bytes.0.saturating_sub(seen.0);
+            (seen, advanced_at) = (bytes, Instant::now());
+            if started_at.elapsed() > turn && bytes.0 > 0 {
+                let time = human::time(turn.as_secs());
+                return format!("not finished after {time}; the next attempt continues the work");
+            }
+        }
+        format!("no progress for {}", human::time(patience.as_secs()))
+    }
+}
+
+fn is_conflict(failure: &Failure) -> bool {
+    failure.kind() == FailureKind::Conflict
+}
+
+/// Leaves out the hints, which name flags of `nbdctl backup`.
+fn message(failure: Failure) -> String {
+    failure.into_texts().0
+}
+
+fn detail(error: &ErrorResponse) -> String {
+    error.problem().detail.clone()
+}

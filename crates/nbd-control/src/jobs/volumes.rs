@@ -1,0 +1,99 @@
+//! The volumes that a job covers.
+
+use nbd_api::{FillKind, Labels, Volume};
+use nbd_copy::human;
+use nbd_rpc::v1;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::record::clipped;
+use crate::paging::merge_shards;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
+use crate::service::views::volume_view;
+
+const PAGE_VOLUMES: usize = 1000;
+const NAME_BYTES_MAX: usize = 80;
+
+/// Stands for a volume, whatever its name is.
+pub(super) type Key = u64;
+
+#[derive(Debug, Default)]
+pub(super) struct Covered {
+    /// Without their labels and descriptions, which can be large.
+    pub(super) volumes: Vec<Volume>,
+    pub(super) missing_shards: Vec<u32>,
+}
+
+pub(super) fn key(volume: &Volume) -> Key {
+    let created = volume.created.unwrap_or_default().as_millisecond();
+    xxh3_64(format!("{} {created}", volume.id).as_bytes())
+}
+
+pub(super) fn short_name(volume: &Volume) -> String {
+    clipped(&human::name(&volume.name), NAME_BYTES_MAX)
+}
+
+/// No label alone exempts a volume: a standby admits no client, and an emptied claim has 4 KiB.
+pub(super) fn needs_backup(volume: &Volume) -> bool {
+    let is_standby = volume.fill.as_ref().is_some_and(|fill| fill.kind == FillKind::Standby);
+    !is_standby && !volume.is_emptied_claim()
+}
+
+/// `None` while a shard does not answer.
+pub(super) async fn count(api: &Api, labels: &Labels) -> Option<u64> {
+    let mut count = 0;
+    let missing = visit(api, labels, |_| count += 1).await.ok()?;
+    missing.is_empty().then_some(count)
+}
+
+pub(super) async fn covered(api: &Api, labels: &Labels) -> Result<Covered, ErrorResponse> {
+    let mut volumes = Vec::new();
+    let add = |volume: Volume| {
+        volumes.push(Volume { labels: Labels::new(), description: String::new(), ..volume });
+    };
+    let missing_shards = visit(api, labels, add).await?;
+    Ok(Covered { volumes, missing_shards })
+}
+
+/// Calls `each` for the volumes with these labels. Returns the shards that did not answer.
+async fn visit(
+    api: &Api,
+    labels: &Labels,
+    mut each: impl FnMut(Volume),
+) -> Result<Vec<u32>, ErrorResponse> {
+    let request = v1::ListVolumesRequest {
+        labels: labels.clone().into_iter().collect(),
+        order: v1::VolumeOrder::Name.into(),
+        ..v1::ListVolumesRequest::default()
+    };
+    let (mut after, mut missing) = (None, Vec::new());
+    loop {
+        let page = merge_shards(
+            &api.cluster,
+            None,
+            PAGE_VOLUMES,
+            after,
+            |volume: &Volume| volume.name.clone(),
+            |route, after: Option<String>, limit| {
+                let (cluster, time) = (api.cluster.clone(), api.list_deadline());
+                let after = after.map(|name| v1::VolumePosition { name, value: 0 });
+                let request = v1::ListVolumesRequest { after, limit, ..request.clone() };
+                async move {
+                    let shard = route.shard;
+                    let reply = cluster.list_volumes(route, time, request).await?;
+                    let volumes = reply.volumes.into_iter().map(|it| volume_view(shard, it));
+                    Ok((Vec::from_iter(volumes), reply.more))
+                }
+            },
+        )
+        .await?;
+        after = page.items.last().filter(|_| page.more).map(|volume| volume.name.clone());
+        page.items.into_iter().filter(needs_backup).for_each(&mut each);
+        missing.extend(page.missing);
+        if after.is_none() {
+            missing.sort_unstable();
+            missing.dedup();
+            return Ok(missing);
+        }
+    }
+}
