@@ -9,6 +9,7 @@
 //!  map           shutdown begins
 //!  token file    shutdown begins
 //!  CA's files    shutdown begins
+//!  unattended    shutdown begins, and jobs and restores have released their locks
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //!  cluster ID    all shards are known to have the ID, or shutdown begins
 //! ```
@@ -30,9 +31,12 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::http::router;
 use crate::service::access::needs_certificate;
+use crate::service::peers::Peers;
+use crate::service::records::Records;
 use crate::service::sealing::{Sealer, SealingKeyError};
 use crate::service::state::Api;
 use crate::tokens::{TokenFileError, Tokens};
+use crate::{jobs, notifications, repositories, restores};
 
 /// A running control API.
 #[derive(Debug)]
@@ -104,7 +108,10 @@ impl ControlApi {
         let (readiness, []) = Readiness::new([]);
         let security =
             Security::new(config.tls.clone(), config.live.current().name(), OwnRole::Control);
+        let mut records = Records::default();
         if let Some(saved) = config.saved_map.clone() {
+            let found = saved.load(Some(config.cluster.name()), config.cluster.pinned_id());
+            records = Records::new(found.map(|found| found.map));
             saved.restore(&config.live);
             shutdown
                 .spawn(shutdown.token().run_until_cancelled_owned(saved.keep(config.live.clone())));
@@ -123,11 +130,19 @@ impl ControlApi {
         let name = cluster.config().name().clone();
         let (hosts, ui) = (config.allowed_hosts, config.jaeger_ui);
         let api = Api::new(cluster, tokens, hosts, ui, shutdown.clone());
-        let api = Api { sealer: sealer.unwrap_or_default(), nbd_servers: config.nbd, ..api };
+        let api = Api {
+            sealer: sealer.unwrap_or_default(),
+            nbd_servers: config.nbd,
+            state_dir: config.state_dir,
+            records,
+            peers: Peers::new(own_name(http)),
+            ..api
+        };
         let api = api.with_grafana(config.grafana_ui).with_generated_config(config.is_generated);
         let api = api.with_events(config.records_events);
         let api = Arc::new(api.with_tls(config.tls.clone(), config.ca));
         api.publish_sealing_key();
+        shutdown.spawn(work_unattended(Arc::clone(&api)));
         if api.ca.is_some() {
             shutdown
                 .spawn(shutdown.token().run_until_cancelled_owned(Arc::clone(&api).keep_access()));
@@ -157,6 +172,36 @@ impl ControlApi {
         }
         self.tracer.shutdown().await;
     }
+}
+
+/// What messages call this control API.
+fn own_name(http: SocketAddr) -> String {
+    let system = rustix::system::uname();
+    let host = system.nodename().to_string_lossy();
+    if http.ip().is_unspecified() {
+        format!("{host}:{}", http.port())
+    } else {
+        format!("{host}/{http}")
+    }
+}
+
+/// Runs jobs, restores and notifications until the shutdown.
+async fn work_unattended(api: Arc<Api>) {
+    let has_key = api.sealer.is_configured();
+    let work = async {
+        if has_key {
+            tokio::join!(
+                repositories::keep(Arc::clone(&api)),
+                jobs::keep(Arc::clone(&api)),
+                restores::keep(Arc::clone(&api)),
+                notifications::keep(Arc::clone(&api)),
+            );
+        }
+        api.shutdown.started().await;
+    };
+    // A process without the key reports too, so that health can name it.
+    let is_needed = || api.cluster.map().is_some_and(|map| has_key || !map.records.is_empty());
+    api.peers.report_during(&api.cluster, is_needed, work).await;
 }
 
 /// Asks the nodes for the number of shards in the background, and logs a mismatch.

@@ -18,6 +18,8 @@
 //! - `operations`: long-running operations, derived from an overview.
 //! - `paging`: pagination across shards.
 //! - `tokens`: bearer tokens and roles.
+//! - `repositories`, `jobs`, `restores`: the cluster's own backups, which run in `copies`.
+//! - `notifications`: sends the problems of health to receivers.
 //! - `service`: what the handlers share, such as finding a volume. It knows no HTTP.
 //! - `http`: routes, input validation, error responses, the OpenAPI document and the web console.
 //! - [`app`]: startup and shutdown.
@@ -32,7 +34,10 @@ pub mod program;
 mod cluster;
 mod copies;
 mod http;
-
+mod jobs;
+mod notifications;
+mod repositories;
+mod restores;
 mod metrics;
 mod operations;
 mod overview;

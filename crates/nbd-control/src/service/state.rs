@@ -1,5 +1,6 @@
 //! The state of the process, and the time that a request may take.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,12 +11,15 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::access::AccessState;
+use super::peers::Peers;
+use super::records::Records;
 use super::sealing::Sealer;
 use crate::cluster::Cluster;
 use crate::config::HostName;
 use crate::limits::{LIST_DEADLINE, STREAMS_MAX};
 use crate::overview::volume_health::RecentHealth;
 use crate::tokens::Tokens;
+use crate::{copies, jobs, notifications, repositories};
 
 /// State shared by all requests.
 #[derive(Debug)]
@@ -32,6 +36,13 @@ pub(crate) struct Api {
     /// The load balancers that backups and restores try first.
     pub(crate) nbd_servers: Vec<HostPort>,
     pub(crate) access: AccessState,
+    pub(crate) state_dir: Option<PathBuf>,
+    pub(crate) records: Records,
+    pub(crate) peers: Peers,
+    pub(crate) copies: copies::State,
+    pub(crate) repositories: repositories::State,
+    pub(crate) jobs: jobs::State,
+    pub(crate) notifications: notifications::State,
     /// One permit for each allowed event stream.
     pub(crate) streams: Arc<Semaphore>,
     /// Host names that clients may use when authentication is disabled.
@@ -65,6 +76,13 @@ impl Api {
             sealer: Sealer::default(),
             nbd_servers: Vec::new(),
             access: AccessState::default(),
+            state_dir: None,
+            records: Records::default(),
+            peers: Peers::new(String::new()),
+            copies: copies::State::default(),
+            repositories: repositories::State::default(),
+            jobs: jobs::State::default(),
+            notifications: notifications::State::default(),
             streams,
             allowed_hosts,
             jaeger_ui,
