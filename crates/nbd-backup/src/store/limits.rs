@@ -24,6 +24,9 @@ pub(super) const LAST_RETRIES: usize = 2;
 /// The longest answer that is not an object. A page of 1,000 keys has at most 2 MiB.
 pub(super) const ANSWER_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
+/// The XML of all listings that a service runs at once in one store: about 350,000 objects.
+pub(super) const LISTING_BYTES_MAX: usize = 128 * 1024 * 1024;
+
 /// The longest file of AWS profiles. It has room for thousands of them.
 pub(super) const PROFILE_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 

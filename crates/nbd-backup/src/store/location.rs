@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::directory::DirectoryStore;
-use super::s3::{S3Store, Settings, Variables};
+use super::s3::{PortableSettings, S3Store, Settings, Variables};
 use super::{Store, StoreError, refuse_remote};
 
 /// Where a repository is: `s3://BUCKET/PREFIX`, or the path of a directory.
@@ -64,6 +64,14 @@ impl Location {
                 Arc::new(S3Store::open(prefix, read_settings(bucket)?, ca_file)?)
             }
         })
+    }
+
+    /// Opens the store for a service, with the `settings` of a user. Errors repeat nothing from
+    /// the body of an answer, and listings are bounded.
+    pub fn open_with(&self, settings: &PortableSettings) -> Result<Arc<dyn Store>, StoreError> {
+        let Self::S3 { bucket, prefix } = self else { return self.open(None) };
+        let settings = settings.read(bucket, Variables(&|name| std::env::var_os(name)))?;
+        Ok(Arc::new(S3Store::open(prefix, settings, None)?))
     }
 
     /// Like [`open`](Self::open), but creates a missing directory. It creates no bucket, and

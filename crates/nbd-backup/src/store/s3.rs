@@ -2,6 +2,8 @@
 
 mod answer;
 mod credentials;
+mod listing;
+mod portable;
 mod profile;
 mod proxy;
 mod settings;
@@ -32,6 +34,7 @@ use parking_lot::Mutex;
 use reqwest::StatusCode;
 use reqwest::header::{HeaderMap, HeaderValue};
 
+pub use self::portable::{PortableSettings, portable_settings};
 pub(super) use self::settings::Settings;
 use self::transport::{RequestedBytes, Transport};
 pub(super) use self::variables::Variables;
@@ -193,20 +196,30 @@ impl Store for S3Store {
     async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
         let directory = Path::from(prefix);
         let failed = |error| self.failure("list", prefix, &error);
-        let (mut listing, mut objects) = (self.patient.objects.list(Some(&directory)), Vec::new());
-        while let Some(entry) = listing.try_next().await.map_err(failed)? {
-            let modified = Timestamp::from_millisecond(entry.last_modified.timestamp_millis())
-                .map_err(|error| self.failure("list", prefix, &error))?;
-            // Web consoles store a new folder as an empty object.
-            if entry.location != directory {
-                objects.push(Object { path: entry.location.into(), size: entry.size, modified });
+        listing::counted(async {
+            let (mut listing, mut objects) =
+                (self.patient.objects.list(Some(&directory)), Vec::new());
+            while let Some(entry) = listing.try_next().await.map_err(failed)? {
+                let modified = Timestamp::from_millisecond(entry.last_modified.timestamp_millis())
+                    .map_err(|error| self.failure("list", prefix, &error))?;
+                // Web consoles store a new folder as an empty object.
+                if entry.location != directory {
+                    objects.push(Object {
+                        path: entry.location.into(),
+                        size: entry.size,
+                        modified,
+                    });
+                }
             }
-        }
-        Ok(objects)
+            Ok::<_, StoreError>(objects)
+        })
+        .await
     }
 
     async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
-        let listing = self.patient.objects.list_with_delimiter(Some(&prefix.into())).await;
+        let directory = Path::from(prefix);
+        let listing =
+            listing::counted(self.patient.objects.list_with_delimiter(Some(&directory))).await;
         let listing = listing.map_err(|error| self.failure("list", prefix, &error))?;
         Ok(listing.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }

@@ -94,7 +94,8 @@ pub(super) fn refusal(
         }
         _ => (Kind::Other, "the server refused the request"),
     };
-    StoreError::new(kind, format!("{cause} (the server answered: {})", settings.printable(&said)))
+    let said = settings.quote(status, &said);
+    StoreError::new(kind, format!("{cause} (the server answered: {said})"))
 }
 
 /// The cause of an answer of `host` that has no credentials.
@@ -108,7 +109,7 @@ pub(super) fn refusal_of_role(
         408 | 429 | 500.. => (StoreErrorKind::Unavailable, "try again later"),
         _ => (StoreErrorKind::Denied, "check that this machine or pod has the role"),
     };
-    let said = settings.printable(&summary(status, &String::from_utf8_lossy(body)));
+    let said = settings.quote(status, &summary(status, &String::from_utf8_lossy(body)));
     StoreError::new(kind, format!("{host} answered {said}; {advice}"))
 }
 

@@ -19,9 +19,11 @@ use super::transport::Transport;
 use super::variables::Variables;
 use crate::store::{StoreError, StoreErrorKind, find_cause, root_cause};
 
-const ROLE_VARIABLE: &str = "NBDCTL_S3_ROLE";
-const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
-const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
+pub(super) const ROLE_VARIABLE: &str = "NBDCTL_S3_ROLE";
+pub(super) const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
+pub(super) const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
+pub(super) const METADATA_VARIABLES: [&str; 2] =
+    ["AWS_EC2_METADATA_SERVICE_ENDPOINT", "AWS_METADATA_ENDPOINT"];
 
 pub(super) enum Credentials {
     Variables(Arc<AwsCredential>),
@@ -107,6 +109,15 @@ impl Credentials {
         Ok(Self::Profile(Arc::new(ProfileKeys { name: profile.name.clone(), files, latest })))
     }
 
+    /// `None` for a role.
+    pub(super) fn keys(&self) -> Option<Arc<AwsCredential>> {
+        match self {
+            Self::Variables(keys) => Some(Arc::clone(keys)),
+            Self::Profile(keys) => Some(Arc::clone(&keys.latest.lock())),
+            Self::Role(..) => None,
+        }
+    }
+
     /// What to check if the server refuses the credentials.
     pub(super) fn origin(&self) -> String {
         match self {
@@ -121,7 +132,7 @@ impl Credentials {
 
     /// A metadata service is on the machine's own link, so it never has a proxy.
     fn of_instance(variables: Variables<'_>) -> Result<Self, StoreError> {
-        let names = ["AWS_EC2_METADATA_SERVICE_ENDPOINT", "AWS_METADATA_ENDPOINT"];
+        let names = METADATA_VARIABLES;
         let server = Server::new(variables.first(&names)?, "http://169.254.169.254", names[0])?;
         let options = vec![(ConfigKey::MetadataEndpoint, server.base().to_owned())];
         Ok(Self::Role(server.into(), options))

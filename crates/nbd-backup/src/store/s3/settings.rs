@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use object_store::aws::AwsCredential;
 use parking_lot::Mutex;
-use reqwest::Url;
+use reqwest::{StatusCode, Url};
 
 use super::credentials::{self, Credentials};
 use super::profile::{Profile, ProfileFiles};
@@ -16,7 +16,10 @@ use super::variables::{Value, Variables};
 use crate::store::StoreError;
 use crate::store::limits::{MESSAGE_CHARS_MAX, RETRY_TIME};
 
-const ENDPOINT_VARIABLES: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+pub(super) const REGION_VARIABLES: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
+pub(super) const STYLE_VARIABLE: &str = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST";
+pub(super) const ENDPOINT_VARIABLES: [&str; 3] =
+    ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 
 pub(in crate::store) struct Settings {
     pub(super) bucket: String,
@@ -24,9 +27,15 @@ pub(in crate::store) struct Settings {
     pub(super) server: Server,
     /// The server as the user wrote it. `None` selects Amazon's own service.
     pub(in crate::store) endpoint: Option<String>,
+    /// The addressing style as the user wrote it.
+    pub(super) style: Option<String>,
     pub(super) region: String,
     pub(super) credentials: Credentials,
     pub(super) ca_bundle: Option<PathBuf>,
+    /// PEM text in place of a file.
+    pub(super) ca_certificates: Option<String>,
+    /// A service reaches servers that its users do not, and must not pass their answers on.
+    pub(super) is_for_service: bool,
     pub(super) retry_time: Duration,
     /// All credentials that were in use.
     secrets: Mutex<BTreeSet<String>>,
@@ -61,7 +70,7 @@ impl Settings {
             None => profile.first(keys),
             value => Ok(value),
         };
-        let region = match setting(&["AWS_REGION", "AWS_DEFAULT_REGION"], &["region"])? {
+        let region = match setting(&REGION_VARIABLES, &["region"])? {
             None => "us-east-1".to_owned(),
             Some(it) if it.text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c)) => {
                 it.text
@@ -69,16 +78,19 @@ impl Settings {
             Some(region) => return Err(region.invalid("must be a name such as us-east-1")),
         };
         let endpoint = setting(&ENDPOINT_VARIABLES, &["s3.endpoint_url", "endpoint_url"])?;
-        let style = setting(&["AWS_VIRTUAL_HOSTED_STYLE_REQUEST"], &["s3.addressing_style"])?;
-        let mut server = bucket_server(bucket, endpoint.clone(), &region, style)?;
+        let style = setting(&[STYLE_VARIABLE], &["s3.addressing_style"])?;
+        let mut server = bucket_server(bucket, endpoint.clone(), &region, style.clone())?;
         server.proxy = Proxy::find(variables, &server.url)?;
         Ok(Self {
             bucket: bucket.to_owned(),
             server,
             endpoint: endpoint.map(|endpoint| endpoint.text),
+            style: style.map(|style| style.text),
             credentials: Credentials::find(variables, files, &profile, &region)?,
             region,
             ca_bundle: setting(&["AWS_CA_BUNDLE"], &["ca_bundle"])?.map(|file| file.text.into()),
+            ca_certificates: None,
+            is_for_service: false,
             retry_time: RETRY_TIME,
             secrets: Mutex::default(),
         })
@@ -90,8 +102,16 @@ impl Settings {
         self.secrets.lock().extend(secrets.cloned());
     }
 
+    /// What an error may repeat of a refusal with this `summary`.
+    pub(super) fn quote(&self, status: StatusCode, summary: &str) -> String {
+        if self.is_for_service { status.as_u16().to_string() } else { self.printable(summary) }
+    }
+
     /// Makes a server's text fit for an error. Some servers repeat the credentials in it.
     pub(super) fn printable(&self, text: &str) -> String {
+        if self.is_for_service {
+            return "the server's answer is not valid".to_owned();
+        }
         // In this order, a secret precedes those with which it begins.
         let hide = |text: String, secret: &String| text.replace(secret, "***");
         let text = self.secrets.lock().iter().rev().fold(text.to_owned(), hide);

@@ -343,3 +343,16 @@ fn no_proxy_has_the_forms_of_other_programs() {
         assert_eq!(proxy.is_none(), is_direct, "{variables}");
     }
 }
+
+#[tokio::test]
+async fn a_service_repeats_nothing_from_the_body_of_an_answer() {
+    let bad_key = page(0..1, "").replace("prod/v/0", "prod//private");
+    let (server, _) = scripted(vec![refusal(403, "private", "private"), bad_key]).await;
+    let mut settings = settings("", "").unwrap();
+    (settings.server, settings.is_for_service) = (server.settings.server.clone(), true);
+    let store = S3Store::open("prod", settings, None).unwrap();
+    for expected in ["403", "not valid"] {
+        let error = store.list("v").await.unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("private"), "{error}");
+    }
+}

@@ -21,6 +21,7 @@ use reqwest::{Certificate, Method, StatusCode};
 use tokio::time::{Instant, timeout};
 
 use super::answer;
+use super::listing::Budget;
 use super::settings::{Server, Settings};
 use crate::store::limits::{
     ANSWER_BYTES_MAX, CONNECT_TIMEOUT, FIRST_CONTACT_RETRY_TIME, SILENCE_MAX,
@@ -41,6 +42,7 @@ struct Shared {
     server: Server,
     /// False for the server that has the credentials of a role.
     has_objects: bool,
+    listings: Option<Budget>,
     first_request: OnceLock<Instant>,
     has_answered: AtomicBool,
     /// The last parts of the paths of archived objects. Each has a random ID, and needs no escapes.
@@ -78,7 +80,9 @@ impl Transport {
         let mut urls = server.proxy.iter().map(|proxy| &proxy.url).chain([&server.url]);
         let is_plain = urls.all(|url| url.scheme() == "http");
         let ca_file = ca_file.or_else(|| settings.ca_bundle.as_deref().filter(|_| !is_plain));
-        let authorities = ca_file.map(read_authorities).transpose()?.unwrap_or_default();
+        let pem = ca_file.map(read_ca_file).transpose()?;
+        let pem = pem.as_deref().or(settings.ca_certificates.as_deref());
+        let authorities = pem.map(parse_authorities).transpose()?.unwrap_or_default();
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("cinderblock/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(CONNECT_TIMEOUT)
@@ -105,6 +109,7 @@ impl Transport {
             settings: Arc::clone(settings),
             server: server.clone(),
             has_objects,
+            listings: settings.is_for_service.then(Budget::new),
             first_request: OnceLock::new(),
             has_answered: AtomicBool::new(false),
             archived: Mutex::default(),
@@ -158,6 +163,9 @@ impl Shared {
             _ if method == Method::GET && self.has_objects => {
                 let listing = String::from_utf8_lossy(&body);
                 answer::check_listing(&listing, &self.server)?;
+                if let Some(budget) = &self.listings {
+                    budget.take(body.len())?;
+                }
                 let keys = answer::archived_keys(&listing, &self.server);
                 self.archived.lock().extend(keys.map(|key| last_part(key).to_owned()));
             }
@@ -238,13 +246,20 @@ fn is_refused_handshake(error: &HttpError) -> bool {
         && io_errors.any(|cause| cause.kind() == io::ErrorKind::InvalidData)
 }
 
-fn read_authorities(file: &Path) -> Result<Vec<Certificate>, StoreError> {
+pub(super) fn read_ca_file(file: &Path) -> Result<String, StoreError> {
     let unusable = |cause: &str| {
         StoreError::settings(format!("cannot read the CA file {}: {cause}", file.display()))
     };
     let pem = std::fs::read(file).map_err(|error| unusable(&error.to_string()))?;
-    match Certificate::from_pem_bundle(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem)) {
+    let pem = String::from_utf8_lossy(&pem).into_owned();
+    parse_authorities(&pem)
+        .map_err(|_| unusable("it must contain certificates in the PEM format"))?;
+    Ok(pem)
+}
+
+fn parse_authorities(pem: &str) -> Result<Vec<Certificate>, StoreError> {
+    match Certificate::from_pem_bundle(pem.trim_start_matches('\u{feff}').as_bytes()) {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        _ => Err(unusable("it must contain certificates in the PEM format")),
+        _ => Err(StoreError::settings("the certificates of the CA must be in the PEM format")),
     }
 }
