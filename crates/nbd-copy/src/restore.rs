@@ -13,14 +13,17 @@ mod volume;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nbd_backup::{Id, Leases, Repository};
+use nbd_backup::{Backup, Id, Leases, Repository};
 
 use self::saved::{Image, SavedVolume};
 use self::volume::{Applied, Restore, Step};
 use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, Other, Unavailable};
+use super::fill::Rival;
 use super::repository::with_leases;
-use super::{BackupChoice, Call, FailedVolumes, ManagedCluster, Outcome, Progress, Zeroed};
+use super::{
+    BackupChoice, BackupImage, Call, FailedVolumes, ManagedCluster, Outcome, Progress, Zeroed,
+};
 use crate::human;
 
 /// Starts the description of a volume while it is being restored without a fill.
@@ -50,6 +53,16 @@ pub struct Options {
     pub allow_unfinished: bool,
 }
 
+/// The volume that [`run_one`] gives the content of a backup.
+#[derive(Debug, Clone)]
+pub struct Target {
+    pub name: String,
+    /// Whether it is a new volume beside the original, whose access rules it then lacks.
+    pub is_copy: bool,
+    /// Replace an existing volume that differs from the backup.
+    pub overwrite: bool,
+}
+
 /// A volume that was restored, kept or verified.
 #[derive(Debug)]
 pub struct Report {
@@ -66,6 +79,31 @@ pub struct Report {
 /// Creates the volumes of a backup.
 pub fn run<'a>(options: &'a Options, cluster: &'a ManagedCluster) -> Call<'a, Outcome<Report>> {
     cluster.progress.call(with_leases(&cluster.progress, |it| restore(options, cluster, it)))
+}
+
+/// Restores one backup. It takes the volume from an unfinished run with the same backup, because
+/// a frozen process would stay attached forever. The shard then refuses the writes of that run.
+pub fn run_one<'a>(
+    repository: &'a Repository,
+    backup: &'a Backup,
+    target: &'a Target,
+    cluster: &'a ManagedCluster,
+) -> Call<'a, Report> {
+    let progress = &cluster.progress;
+    progress.call(with_leases(progress, move |leases| async move {
+        let image = BackupImage::leased(repository, backup, false, &leases).await?;
+        let mut saved = SavedVolume::of_backup(&target.name, image);
+        saved.prepare(target.is_copy.then_some(target.name.as_str()));
+        let options = Options { overwrite: target.overwrite, ..Options::default() };
+        let restore = Restore { options: &options, cluster, progress, rival: Rival::Replace };
+        let step = restore.plan(&saved).await?;
+        if matches!(step, Step::Replace(_)) && !target.overwrite {
+            return Err(Failure::new(Conflict, "the volume exists, and differs from the backup")
+                .hint("choose another name with --as, or replace it with --overwrite"));
+        }
+        let applied = restore.apply(&saved, step).await?;
+        Ok(report(saved, applied, progress))
+    }))
 }
 
 /// Only reads and verifies the data of a backup.
@@ -89,7 +127,7 @@ async fn restore(
 ) -> Result<Outcome<Report>, Failure> {
     let (mut failed, progress) = (FailedVolumes::default(), &cluster.progress);
     let volumes = saved::selected(options, &leases, &mut failed, progress).await?;
-    let restore = Restore { options, cluster, progress };
+    let restore = Restore { options, cluster, progress, rival: Rival::Yield };
     let (mut steps, repository) = (Vec::new(), options.repository.as_ref());
     for saved in volumes {
         match restore.plan(&saved).await {

@@ -128,7 +128,7 @@ impl Restore<'_> {
         volume: &Volume,
         overwrite: bool,
     ) -> Result<(), Failure> {
-        let Self { options, cluster, progress } = self;
+        let Self { options, cluster, progress, .. } = self;
         self.unchanged(volume).await?;
         let name = export_name(&saved.name)?;
         let raw = |file| import::Options::raw(file, name, overwrite);

@@ -45,6 +45,25 @@ pub(super) enum Image {
 }
 
 impl SavedVolume {
+    pub(super) fn of_backup(name: &str, image: Arc<BackupImage>) -> Self {
+        Self {
+            name: name.to_owned(),
+            size: image.backup.snapshot.size,
+            settings: image.backup.settings.clone().into(),
+            image: Image::Backup(image),
+            is_copy: false,
+        }
+    }
+
+    /// Drops the labels that the restored volume must not inherit. With a name, it becomes a copy.
+    pub(super) fn prepare(&mut self, copy_name: Option<&str>) {
+        self.settings.labels.retain(|label, _| !is_copy_record(label));
+        if let Some(name) = copy_name {
+            (self.name, self.is_copy) = (name.to_owned(), true);
+            self.settings.labels.retain(|label, _| !label.starts_with(RULE_PREFIX));
+        }
+    }
+
     /// Identifies the data.
     pub(super) fn image_id(&self) -> String {
         match &self.image {
@@ -161,6 +180,8 @@ pub(super) async fn selected(
             (saved.name, saved.is_copy) = (name.clone(), true);
             saved.settings.labels.retain(|label, _| !label.starts_with(RULE_PREFIX));
         }
+        let copy_name = options.new_name.as_deref().filter(|name| *name != saved.name);
+        saved.prepare(copy_name);
     }
     Ok(volumes)
 }
@@ -184,14 +205,9 @@ async fn in_repository(
     let mut volumes = Vec::new();
     for (at, backup) in backups.into_iter().enumerate() {
         let image = BackupImage::leased(repository, &backup, options.choice.zero_damaged, leases);
-        volumes.push(SavedVolume {
-            image: Image::Backup(image.await?),
-            // The backup may be from before a rename.
-            name: names.get(at).map_or(backup.volume, |name| (*name).to_owned()),
-            size: backup.snapshot.size,
-            settings: backup.settings.into(),
-            is_copy: false,
-        });
+        // The backup may be from before a rename.
+        let name = names.get(at).copied().unwrap_or(backup.volume.as_str());
+        volumes.push(SavedVolume::of_backup(name, image.await?));
     }
     Ok(volumes)
 }

@@ -59,6 +59,8 @@ pub(super) struct Restore<'a> {
     pub(super) options: &'a Options,
     pub(super) cluster: &'a ManagedCluster,
     pub(super) progress: &'a Arc<Progress>,
+    /// What to do about another run that still writes the same backup into the volume.
+    pub(super) rival: Rival,
 }
 
 /// Fails if a restore has begun `volume` from another backup. A repository can get a newer one
@@ -280,7 +282,9 @@ impl Restore<'_> {
         let keeps_previous = is_last_copy && !self.options.discard_current;
         let begin = BeginFill::new(FillKind::Restore, &writer::new_id(), &saved.image_id());
         let begin = BeginFill { keep_as: Some(name.clone()), ..begin };
-        let writer = match cluster.fill(&volume, begin, Rival::Yield).await {
+        let is_begun = fill::is_begun(&volume, FillKind::Restore, &saved.image_id());
+        let rival = if is_begun { self.rival } else { Rival::Yield };
+        let writer = match cluster.fill(&volume, begin, rival).await {
             Ok(Some(writer)) => writer,
             Ok(None) => {
                 return self.replace_unfilled(saved, volume, keeps_previous.then_some(name)).await;
