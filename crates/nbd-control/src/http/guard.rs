@@ -50,6 +50,9 @@ const ADDRESSES_PATH: &str = "/api/v1/cluster/addresses";
 const CA_KEYS_PATH: &str = "/api/v1/ca/keys";
 const ENROL_PATH: &str = "/api/v1/enrol";
 
+/// The bodies for these routes have secrets, which must not reach the audit log.
+const SECRET_ROUTES: [&str; 2] = ["/api/v1/receivers", "/api/v1/repositories"];
+
 /// The access class of a path. Unlisted paths are guarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PathClass {
@@ -150,8 +153,9 @@ pub(crate) async fn guard(
     let client = request.extensions().get::<ConnectInfo<ClientAddress>>();
     let client = client.map_or_else(|| "unknown".to_owned(), |client| client.0.to_string());
     let audit_body = AuditBody::default();
+    let has_secrets = route.as_deref().is_some_and(|route| SECRET_ROUTES.contains(&route));
     // A join has a secret, and a caller could send its key by mistake. Neither may reach the log.
-    if class != PathClass::Credentials {
+    if class != PathClass::Credentials && !has_secrets {
         request.extensions_mut().insert(audit_body.clone());
     }
 
