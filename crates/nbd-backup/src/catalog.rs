@@ -38,6 +38,11 @@ impl Repository {
 }
 
 impl Catalog<'_> {
+    /// The newest sound backup of each volume.
+    pub fn newest(&self) -> impl Iterator<Item = &Backup> {
+        self.directories.iter().filter_map(|(_, newest)| newest.as_ref().ok()?.as_ref())
+    }
+
     /// The volumes that have or had this name. Each comes with the name of its newest backup.
     pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (VolumeId, &'a str)> {
         let first = self.repository.volume_id(name);

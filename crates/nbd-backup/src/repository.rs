@@ -19,6 +19,9 @@ use crate::{Backup, Damage, Error, Id, Key, Result, VolumeId};
 
 pub(crate) const HEADER_PATH: &str = "repository.json";
 
+/// Policies that forbid deletions still allow them for locks.
+const PROBE_PATH: &str = "probe/locks/empty";
+
 /// An open repository. Its clones and all their readers share one bounded cache.
 #[derive(Debug, Clone)]
 pub struct Repository {
@@ -88,6 +91,15 @@ impl Repository {
     /// The store fails.
     pub async fn exists(store: &dyn Store) -> Result<bool> {
         Ok(read_header(store).await?.is_some())
+    }
+
+    /// Writes and deletes an empty object, as each backup does for its lock.
+    ///
+    /// # Errors
+    /// The store fails or refuses.
+    pub async fn try_writing(&self) -> Result<()> {
+        self.store.put(PROBE_PATH, Bytes::new()).await?;
+        Ok(self.store.delete(PROBE_PATH).await?)
     }
 
     /// Lets runs take over the locks of earlier runs with the same `holder`, which the caller knows

@@ -34,6 +34,7 @@ pub(crate) mod own_calls;
 mod placement;
 mod problem;
 mod reference;
+mod repositories;
 mod restart;
 mod revocation;
 mod scope;
@@ -98,6 +99,11 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(snapshots::list))
         .routes(routes!(snapshots::get, snapshots::update, snapshots::delete))
         .routes(routes!(changes::list))
+        .routes(routes!(repositories::list, repositories::add))
+        .routes(routes!(repositories::remove))
+        .routes(routes!(repositories::volumes))
+        .routes(routes!(repositories::backups))
+        .routes(routes!(repositories::restore))
         .routes(routes!(sessions::list))
         .routes(routes!(sessions::end))
         .routes(routes!(shards::list))

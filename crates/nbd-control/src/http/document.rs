@@ -32,6 +32,7 @@ use crate::limits::RETRY_AFTER_S;
         (name = "jobs", description = "Backups that the cluster makes by itself."),
         (name = "shards", description = "Parts of the cluster, and their replicas."),
         (name = "nodes", description = "The processes that hold replicas."),
+        (name = "backups", description = "Repositories, their backups, and restores."),
         (name = "operations", description = "Long-running operations."),
     ),
 )]

@@ -1,0 +1,175 @@
+//! Adds and removes repositories.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use nbd_api::ProblemType;
+use nbd_api::repository::{AddRepository, Repository};
+use nbd_backup::store::{Location, PortableSettings};
+use nbd_backup::{Id, Key};
+use nbd_rpc::v1::Event;
+use tokio::time::{Instant, sleep};
+
+use super::questions::{Question, Reply, ask, ask_here};
+use super::reach::{CHECK_PATIENCE, Reach, other_checkers};
+use super::{Access, Entry, POLL_INTERVAL, Repositories, Secrets, json_bytes, unknown};
+use crate::service::problem::ErrorResponse;
+use crate::service::records::check_name;
+use crate::service::scope::Scope;
+use crate::service::state::Api;
+use crate::{jobs, restores};
+
+/// The notes of a process have room for a failure of each.
+const REPOSITORIES_MAX: usize = 16;
+
+/// The secrets travel in a note. This has room for a chain of three certificates.
+const SECRETS_BYTES_MAX: usize = 8 << 10;
+
+/// For the attempts of all control APIs. An HTTP connection may be idle for 30 s.
+const TRIAL_TIME: Duration = Duration::from_secs(19);
+
+/// How long the reply waits until each control API has checked the new entry.
+const SPREAD_TIME: Duration = Duration::from_secs(5);
+
+impl Question for Access {
+    const TOPIC: &'static str = "repository-trial";
+    const ANSWER_TOPIC: &'static str = "repository-tried";
+    const PATIENCE: Duration = CHECK_PATIENCE;
+    type Answer = Id;
+
+    fn answer(self, api: &Api) -> BoxFuture<'_, Reply<Self>> {
+        Box::pin(async move {
+            let repository = self.open(api).await?;
+            let id = repository.id();
+            self.try_writing(api, repository).await.map(|()| id)
+        })
+    }
+}
+
+/// Stores a repository, if at least one control API can open it and write to it.
+pub(crate) async fn add(api: &Scope, request: AddRepository) -> Result<Repository, ErrorResponse> {
+    let name = request.name.as_str();
+    check_name("/name", name)?;
+    let location = parse_location(&request.location)?;
+    let known = Entry::named(api, name).ok();
+    let secrets = secrets_of(api, &request, known.as_ref())?;
+    let access = Access::seal(api, location, &secrets)?;
+    let new = Entry { id: try_out(api, &access).await?, revision: rand::random(), access };
+    let store = |record: &mut Repositories| {
+        match record.by_name.get(name) {
+            Some(old) if is_same(api, old, &new) => return Ok(old.clone()),
+            Some(_) if !request.replace => {
+                return Err(ErrorResponse::conflict(format!(
+                    "the repository {name} exists with other settings: --replace changes them"
+                )));
+            }
+            Some(old) if old.id != new.id => require_unused(api, name)
+                .map_err(|error| error.after("the location has a repository with another ID"))?,
+            None if record.by_name.len() >= REPOSITORIES_MAX => {
+                let detail = format!("the cluster has {REPOSITORIES_MAX} repositories: remove one");
+                return Err(ErrorResponse::new(ProblemType::LimitReached, detail));
+            }
+            _ => {}
+        }
+        record.by_name.insert(name.to_owned(), new.clone());
+        Ok(new.clone())
+    };
+    let entry = api.change_stored(store).await?;
+    if entry == new {
+        let verb = if known.is_some() { "changed" } else { "added" };
+        let message = format!("{verb} the repository {name} at {}", entry.access.location);
+        api.record(Event::new(&format!("repository_{verb}"), message));
+    }
+    let stored_at = Instant::now();
+    while !Reach::of(api, &entry).pending.is_empty() && stored_at.elapsed() < SPREAD_TIME {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(entry.view(api, name))
+}
+
+/// Forgets a repository and its secrets. Its backups stay.
+pub(crate) async fn remove(api: &Scope, name: &str) -> Result<(), ErrorResponse> {
+    let remove = |record: &mut Repositories| {
+        record.by_name.remove(name).ok_or_else(|| unknown(name))?;
+        require_unused(api, name)
+    };
+    api.change_stored(remove).await?;
+    api.record(Event::new("repository_removed", format!("removed the repository {name}")));
+    Ok(())
+}
+
+fn parse_location(text: &str) -> Result<String, ErrorResponse> {
+    let problem = match text.parse::<Location>() {
+        _ if text.contains(char::is_control) => "contains an unprintable character".to_owned(),
+        Ok(Location::Directory(path)) if path.is_absolute() => {
+            return Ok(PathBuf::from_iter(path.components()).display().to_string());
+        }
+        Ok(Location::Directory(_)) => "must be s3://BUCKET/PREFIX or an absolute path".to_owned(),
+        Ok(bucket) => return Ok(bucket.to_string()),
+        Err(error) => error.to_string(),
+    };
+    Err(ErrorResponse::invalid("/location", problem))
+}
+
+/// A `known` repository keeps its key, so that new credentials do not need the key file.
+fn secrets_of(
+    api: &Api,
+    request: &AddRepository,
+    known: Option<&Entry>,
+) -> Result<Secrets, ErrorResponse> {
+    let key = match (&request.key, known) {
+        (Some(key), _) => Key::parse(key.0.as_bytes())
+            .map_err(|error| ErrorResponse::invalid("/key", error.to_string()))?
+            .to_file(),
+        (None, Some(known)) => known.access.unseal(api)?.key,
+        (None, None) => return Err(ErrorResponse::invalid("/key", "a new repository needs it")),
+    };
+    let variables = request.variables.iter().map(|(name, value)| (name.clone(), value.0.clone()));
+    let ca_certificates = request.ca_certificates.clone();
+    let settings = PortableSettings { variables: variables.collect(), ca_certificates };
+    if json_bytes(&settings) > SECRETS_BYTES_MAX {
+        let detail = format!(
+            "the variables and CA certificates exceed {SECRETS_BYTES_MAX} bytes: name a file with \
+             only the server's CA, or unset AWS_CA_BUNDLE"
+        );
+        return Err(ErrorResponse::new(ProblemType::Invalid, detail));
+    }
+    Ok(Secrets { key, settings })
+}
+
+/// The ID that this control API finds, or else another one.
+async fn try_out(api: &Api, access: &Access) -> Result<Id, ErrorResponse> {
+    let deadline = Instant::now() + TRIAL_TIME;
+    let cause = match ask_here(api, access.clone()).await {
+        Ok(id) => return Ok(id),
+        Err(cause) => cause,
+    };
+    let others = ask(api, other_checkers(api), access.clone(), deadline).await;
+    let mut causes = vec![format!("no control API can use {}: {cause}", access.location)];
+    for (peer, reply) in others {
+        match reply {
+            Ok(id) => return Ok(id),
+            Err(same) if same == cause => {}
+            Err(other) => causes.push(format!("{peer} reports: {other}")),
+        }
+    }
+    Err(ErrorResponse::new(ProblemType::Invalid, causes.join("; ")))
+}
+
+/// Sealing the same secrets twice gives different bytes.
+fn is_same(api: &Api, old: &Entry, new: &Entry) -> bool {
+    old.id == new.id
+        && old.access.location == new.access.location
+        && old.access.unseal(api).ok() == new.access.unseal(api).ok()
+}
+
+fn require_unused(api: &Api, name: &str) -> Result<(), ErrorResponse> {
+    let (users, advice) = match (jobs::using(api, name), restores::using(api, name)) {
+        (jobs, _) if !jobs.is_empty() => (jobs, "remove each job with `nbdctl job rm`"),
+        (_, restores) if !restores.is_empty() => (restores, "wait for each restore, or cancel it"),
+        _ => return Ok(()),
+    };
+    let users = users.join(", ");
+    Err(ErrorResponse::conflict(format!("the repository {name} is in use by {users}: {advice}")))
+}

@@ -1,0 +1,259 @@
+//! Lists and finds the backups that a caller may see.
+//!
+//! A backup belongs to the project whose name its volume had at that time. A rename thus gives the
+//! new project no earlier content, and the old project no later content.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use nbd_access::Principal;
+use nbd_api::Timestamp;
+use nbd_backup::{Backup, Catalog, Error, Id, Repository, VolumeId};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::questions::{Question, Reply, ask, ask_here};
+use super::reach::Reach;
+use super::{Entry, HIDDEN_CAUSE, json_bytes};
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
+use crate::service::state::Api;
+
+/// The room in a note for a search, and for its result.
+const NOTE_BYTES_MAX: usize = 10 << 10;
+
+/// A question and its answer each need up to two seconds.
+const TRAVEL_TIME: Duration = Duration::from_secs(5);
+
+/// Which backups to find.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Wanted {
+    /// The newest one under each name, in the order of the names.
+    Volumes {
+        after: Option<String>,
+    },
+    /// Those of one volume, newest first.
+    Backups {
+        volume: String,
+        before: Option<(Timestamp, Id)>,
+    },
+    /// The one that the name means at a time, or now.
+    Newest {
+        volume: String,
+        at: Option<Timestamp>,
+    },
+    WithId {
+        volume: String,
+        id: Id,
+    },
+}
+
+/// What callers need of a manifest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Summary {
+    pub(crate) id: Id,
+    pub(crate) directory: VolumeId,
+    pub(crate) volume: String,
+    pub(crate) taken: Timestamp,
+    pub(crate) size: u64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Found {
+    pub(crate) backups: Vec<Summary>,
+    pub(crate) has_more: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Search {
+    repository: String,
+    /// An encoded [`Principal`].
+    caller: String,
+    wanted: Wanted,
+    limit: usize,
+    bytes_max: Option<usize>,
+}
+
+/// Finds up to `limit` backups. Asks another control API if only that can use the repository.
+pub(crate) async fn find(
+    api: &Scope,
+    repository: &str,
+    wanted: Wanted,
+    limit: usize,
+) -> Result<Found, ErrorResponse> {
+    let reach = Reach::of(api, &Entry::named(api, repository)?);
+    if wanted.volume().is_some_and(|volume| !api.caller.manages(volume)) {
+        return Ok(Found::default());
+    }
+    let caller = api.caller.encode();
+    let search = Search { repository: repository.into(), caller, wanted, limit, bytes_max: None };
+    let is_here = reach.reached.iter().any(|peer| peer == api.peers.name());
+    let reply = match reach.reached.first() {
+        Some(peer) if !is_here => forward(api, peer, search).await,
+        _ => ask_here(api, search).await,
+    };
+    reply.map_err(|cause| {
+        ErrorResponse::unavailable(match api.caller.project {
+            Some(_) => HIDDEN_CAUSE.to_owned(),
+            None => format!("cannot search the repository {repository}: {cause}"),
+        })
+    })
+}
+
+async fn forward(api: &Api, peer: &str, search: Search) -> Reply<Search> {
+    let search = Search { bytes_max: Some(NOTE_BYTES_MAX), ..search };
+    if json_bytes(&search) <= NOTE_BYTES_MAX {
+        let deadline = Instant::now() + Search::PATIENCE + TRAVEL_TIME;
+        match ask(api, vec![peer.to_owned()], search, deadline).await.remove(peer) {
+            // The next name alone is too long for a note.
+            Some(Ok(found)) if found.has_more && found.backups.is_empty() => {}
+            Some(reply) => return reply,
+            None => {}
+        }
+    }
+    Err(format!("this control API cannot use it; send the request to {peer}"))
+}
+
+impl Question for Search {
+    const TOPIC: &'static str = "repository-search";
+    const ANSWER_TOPIC: &'static str = "repository-found";
+    const PATIENCE: Duration = Duration::from_secs(20);
+    type Answer = Found;
+
+    fn answer(self, api: &Api) -> BoxFuture<'_, Reply<Self>> {
+        Box::pin(async move {
+            let entry = Entry::named(api, &self.repository);
+            let entry = entry.map_err(|error| error.problem().detail.clone())?;
+            let _turn = api.repositories.searches.acquire().await;
+            let repository = entry.open(api).await?;
+            api.copies.run(self.run(repository)).await.map_err(|error| entry.access.explain(&error))
+        })
+    }
+}
+
+impl Search {
+    async fn run(self, repository: Repository) -> Result<Found, Error> {
+        let catalog = repository.catalog().await?;
+        let candidates = match &self.wanted {
+            Wanted::Volumes { .. } => summaries(&repository, catalog.newest()),
+            Wanted::Newest { volume, at } => {
+                summaries(&repository, &catalog.find(volume, *at).await?)
+            }
+            Wanted::Backups { volume, .. } | Wanted::WithId { volume, .. } => {
+                history(&repository, &catalog, volume).await?
+            }
+        };
+        Ok(self.select(candidates))
+    }
+
+    fn select(&self, mut backups: Vec<Summary>) -> Found {
+        let caller = Principal::decode(&self.caller);
+        backups.retain(|it| caller.manages(&it.volume));
+        match &self.wanted {
+            Wanted::Volumes { after } => {
+                backups.retain(|it| Some(&it.volume) > after.as_ref());
+                backups.sort_by(|a, b| (&a.volume, b.taken).cmp(&(&b.volume, a.taken)));
+                backups.dedup_by(|a, b| a.volume == b.volume);
+            }
+            Wanted::Backups { before, .. } => {
+                backups.retain(|it| before.is_none_or(|before| (it.taken, it.id) < before));
+                backups.sort_by_key(|it| Reverse((it.taken, it.id)));
+            }
+            Wanted::Newest { .. } => backups.truncate(1),
+            Wanted::WithId { id, .. } => backups.retain(|it| it.id == *id),
+        }
+        let (count, mut bytes) = (backups.len(), 0);
+        backups.truncate(self.limit);
+        if let Some(bytes_max) = self.bytes_max {
+            backups.retain(|it| {
+                bytes += json_bytes(it);
+                bytes <= bytes_max
+            });
+        }
+        Found { has_more: backups.len() < count, backups }
+    }
+}
+
+impl Wanted {
+    fn volume(&self) -> Option<&str> {
+        match self {
+            Self::Volumes { .. } => None,
+            Self::Backups { volume, .. }
+            | Self::Newest { volume, .. }
+            | Self::WithId { volume, .. } => Some(volume),
+        }
+    }
+}
+
+/// The backups under `name`, and the earlier ones of the volumes that were renamed to it.
+async fn history(
+    repository: &Repository,
+    catalog: &Catalog<'_>,
+    name: &str,
+) -> Result<Vec<Summary>, Error> {
+    let directories = Vec::from_iter(catalog.named(name));
+    let mut found = Vec::new();
+    for (directory, present_name) in directories {
+        let mut backups = repository.list(directory).await?.backups;
+        backups.retain(|it| present_name == name || it.volume == name);
+        found.extend(summaries(repository, &backups));
+    }
+    Ok(found)
+}
+
+fn summaries<'a>(
+    repository: &Repository,
+    backups: impl IntoIterator<Item = &'a Backup>,
+) -> Vec<Summary> {
+    let summary = |backup: &Backup| Summary {
+        id: backup.id,
+        directory: repository.directory_of(backup),
+        volume: backup.volume.clone(),
+        taken: backup.snapshot.created,
+        size: backup.snapshot.size,
+    };
+    backups.into_iter().map(summary).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One of the backups of a volume that has had these names. Its size is its number.
+    fn backup(number: u8) -> Summary {
+        let names = ["lab/db", "shop/old", "shop/db", "shop/db"];
+        let id = format!("{number:032x}");
+        Summary {
+            id: id.parse().unwrap(),
+            directory: id.parse().unwrap(),
+            volume: names[usize::from(number)].to_owned(),
+            taken: Timestamp::from_second(number.into()).unwrap(),
+            size: number.into(),
+        }
+    }
+
+    fn select(caller: &str, wanted: Wanted, bytes_max: Option<usize>) -> (Vec<u64>, bool) {
+        let (repository, caller) = (String::new(), caller.to_owned());
+        let search = Search { repository, caller, wanted, limit: 2, bytes_max };
+        let found = search.select((0..4).map(backup).collect());
+        (found.backups.iter().map(|it| it.size).collect(), found.has_more)
+    }
+
+    #[test]
+    fn a_project_finds_no_backup_from_the_time_in_another_project() {
+        let by_id = Wanted::WithId { volume: "shop/db".into(), id: backup(0).id };
+        assert_eq!(select("admin", by_id.clone(), None), (vec![0], false));
+        assert_eq!(select("shop/web", by_id, None), (vec![], false));
+        assert_eq!(select("shop/web", Wanted::Volumes { after: None }, None), (vec![3, 1], false));
+    }
+
+    #[test]
+    fn a_page_ends_at_its_limit_or_when_the_note_is_full() {
+        let page = |before| Wanted::Backups { volume: "shop/db".into(), before };
+        assert_eq!(select("admin", page(None), None), (vec![3, 2], true));
+        assert_eq!(select("admin", page(None), Some(200)), (vec![3], true));
+        let next = page(Some((backup(2).taken, backup(2).id)));
+        assert_eq!(select("admin", next, None), (vec![1, 0], false));
+    }
+}

@@ -1,0 +1,210 @@
+//! Runs the open restores.
+//!
+//! The lease only saves work. The volume's fill admits one writer, and a successor takes it over.
+//! It then compares the volume with the backup, and writes what is missing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use nbd_access::{Principal, Project};
+use nbd_api::Timestamp;
+use nbd_api::operation::{Progress, ProgressUnit};
+use nbd_backup::Repository;
+use nbd_copy::restore::{Report, Target, run_one};
+use nbd_copy::{Failure, FailureKind, ManagedCluster};
+use nbd_rpc::v1::Event;
+use tokio::time::{sleep, timeout};
+
+use super::record::{Outcome, Restore, Restores};
+use crate::copies;
+use crate::repositories::{self, CAUSE_CHARS_MAX, POLL_INTERVAL};
+use crate::service::problem::{ErrorResponse, shortened};
+use crate::service::state::Api;
+
+/// Restores in one process. Each has a cache of about 100 MiB. A project gets only one of them.
+const RUNNING_MAX: usize = 2;
+
+/// A free lease comes sooner. After this time, another control API has probably won it.
+const LEASE_WAIT: Duration = Duration::from_secs(2);
+
+/// How long a stopped copy may tidy up in the repository.
+const STOP_GRACE: Duration = Duration::from_secs(2);
+
+/// How often a restore may meet an outage. Each attempt waits for some time by itself.
+const ATTEMPTS_MAX: u32 = 4;
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// Why an attempt has failed.
+struct Setback {
+    cause: String,
+    is_outage: bool,
+    is_of_repository: bool,
+}
+
+impl From<ErrorResponse> for Setback {
+    fn from(error: ErrorResponse) -> Self {
+        let problem = error.problem();
+        let (cause, is_outage) = (problem.detail.clone(), problem.status == 503);
+        Self { cause, is_outage, is_of_repository: false }
+    }
+}
+
+/// Takes on the restores that no control API runs, until the shutdown.
+pub(crate) async fn keep(api: Arc<Api>) {
+    let mut owners = BTreeMap::<String, Option<Project>>::new();
+    let mut runs = FuturesUnordered::<BoxFuture<'static, String>>::new();
+    while !api.shutdown.has_started() {
+        while let Some(restore) = next(&api, &owners) {
+            owners.insert(restore.id.clone(), restore.project());
+            let api = Arc::clone(&api);
+            runs.push(Box::pin(async move {
+                run_under_lease(&api, &restore).await;
+                // A restore that this process has given back first goes to the others.
+                sleep(POLL_INTERVAL).await;
+                restore.id
+            }));
+        }
+        tokio::select! {
+            Some(id) = runs.next() => drop(owners.remove(&id)),
+            () = sleep(POLL_INTERVAL) => {}
+            () = api.shutdown.started() => {}
+        }
+    }
+    let _ = timeout(STOP_GRACE, runs.count()).await;
+}
+
+/// What `runner` has last published about a restore.
+pub(super) fn progress(api: &Api, id: &str, runner: &str) -> Option<Progress> {
+    let (done, total) = BTreeMap::from_iter(api.peers.notes::<(u64, u64)>(id)).remove(runner)?;
+    (total > 0).then_some(Progress { done, total, unit: ProgressUnit::Bytes, seconds_left: None })
+}
+
+/// The oldest restore that this process can take on, beside those with the projects in `owners`.
+fn next(api: &Api, owners: &BTreeMap<String, Option<Project>>) -> Option<Restore> {
+    if owners.len() >= RUNNING_MAX || !api.peers.has_leader() {
+        return None;
+    }
+    let record = api.stored::<Restores>();
+    let free = record.open().find(|it| {
+        !owners.contains_key(&it.id)
+            && it.project().is_none_or(|own| owners.values().flatten().all(|other| *other != own))
+            && api.peers.holder(&it.id).is_none()
+            && repositories::is_suited(api, &it.repository)
+    });
+    free.cloned()
+}
+
+fn is_open(api: &Api, id: &str) -> bool {
+    api.stored::<Restores>().open().any(|it| it.id == id)
+}
+
+async fn run_under_lease(api: &Arc<Api>, restore: &Restore) {
+    let id = restore.id.as_str();
+    let lease = api.peers.lease(id);
+    if timeout(LEASE_WAIT, lease.acquired()).await.is_err() || !is_open(api, id) {
+        return;
+    }
+    let progress = copies::progress(id.to_owned());
+    let is_ours = || lease.is_held() && is_open(api, id) && !api.shutdown.has_started();
+    let report = async {
+        while is_ours() {
+            api.peers.publish(id, &progress.bytes());
+            sleep(POLL_INTERVAL).await;
+        }
+        progress.cancel();
+        sleep(STOP_GRACE).await;
+    };
+    let outcome = tokio::select! {
+        outcome = run(api, restore, &progress) => outcome,
+        () = report => None,
+    };
+    api.peers.withdraw(id);
+    // A successor or the shutdown may have caused a failure, which then must not end the restore.
+    let counts = |it: &Outcome| matches!(it, Outcome::Done { .. }) || is_ours();
+    if let Some(outcome) = outcome.filter(counts) {
+        finish(api, restore, &outcome).await;
+    }
+}
+
+/// Returns `None` if the work was stopped, or is better left to another control API.
+async fn run(
+    api: &Arc<Api>,
+    restore: &Restore,
+    progress: &Arc<nbd_copy::Progress>,
+) -> Option<Outcome> {
+    let mut attempts = 0;
+    while !progress.is_cancelled() && repositories::is_suited(api, &restore.repository) {
+        attempts += 1;
+        match attempt(api, restore, progress).await {
+            Ok(report) => return Some(Outcome::Done { saved_as: report.saved_as }),
+            Err(_) if progress.is_cancelled() => {}
+            Err(Setback { cause, is_outage: true, .. }) if attempts < ATTEMPTS_MAX => {
+                progress.warn(&format!("{cause}; trying again"));
+                sleep(RETRY_PAUSE).await;
+            }
+            Err(Setback { cause, is_of_repository, .. }) => {
+                let cause = shortened(&cause, CAUSE_CHARS_MAX);
+                return Some(Outcome::Failed { cause, is_of_repository });
+            }
+        }
+    }
+    None
+}
+
+async fn attempt(
+    api: &Arc<Api>,
+    restore: &Restore,
+    progress: &Arc<nbd_copy::Progress>,
+) -> Result<Report, Setback> {
+    let location = repositories::location(api, &restore.repository).unwrap_or_default();
+    let opened = repositories::open(api, &restore.repository).await;
+    let repository =
+        opened.map_err(|it| Setback { is_of_repository: true, ..Setback::from(it) })?;
+    let connection = copies::connect(api, Principal::decode(&restore.caller), true).await?;
+    let cluster = connection.cluster(Arc::clone(progress), None);
+    let copied = api.copies.run(copy(repository, restore.clone(), cluster)).await;
+    copied.map_err(|failure| {
+        let (cause, is_outage) = (failure.to_string(), failure.kind() == FailureKind::Unavailable);
+        // Each error of a store names its location.
+        let is_of_repository = cause.contains(&nbd_copy::human::one_line(&location));
+        Setback { cause, is_outage, is_of_repository }
+    })
+}
+
+async fn copy(
+    repository: Repository,
+    restore: Restore,
+    cluster: ManagedCluster,
+) -> Result<Report, Failure> {
+    let Restore { directory, backup: id, volume: name, is_copy, overwrite, .. } = restore;
+    let backups = repository.list(directory).await?.backups;
+    let backup = backups.into_iter().find(|it| it.id == id).ok_or_else(|| {
+        Failure::new(FailureKind::NotFound, "the backup was pruned or damaged; use another one")
+    })?;
+    run_one(&repository, &backup, &Target { name, is_copy, overwrite }, &cluster).await
+}
+
+/// Waits out an outage of shard 0, because a restore that stays open would run again.
+async fn finish(api: &Api, restore: &Restore, outcome: &Outcome) {
+    let id = restore.id.as_str();
+    let end = |record: &mut Restores| Ok(record.end(id, outcome.clone(), Timestamp::now()));
+    loop {
+        match api.change_stored(end).await {
+            Ok(true) => break,
+            Ok(false) => return,
+            Err(_) => sleep(POLL_INTERVAL).await,
+        }
+    }
+    // The volume's project reads the event, so only the operation and the log have the cause.
+    let event = if let Outcome::Failed { cause, .. } = outcome {
+        tracing::warn!(id, %cause, "a restore has failed");
+        Event::new("restore_failed", format!("{id} has failed; the operation says why")).warning()
+    } else {
+        Event::new("restore_finished", format!("restored the volume from {}", restore.source()))
+    };
+    api.record_as(Principal::decode(&restore.caller).to_string(), event.of_volume(&restore.volume));
+}
