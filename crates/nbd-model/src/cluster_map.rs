@@ -25,6 +25,7 @@ use crate::ids::{NAME_BYTES_MAX, NodeName, ShardId, Term, Zone};
 use crate::limits::TERM_JUMP_MIN;
 use crate::lineage::ShardOrigin;
 use crate::members::ReplicaAddresses;
+use crate::quota::Quota;
 
 /// Maximum number of nodes in the map. Each reports to one leader, and gets every new map.
 pub const NODES_MAX: usize = 256;
@@ -94,6 +95,8 @@ pub struct ClusterMap {
     pub restart: Option<Arc<RestartOrder>>,
     /// Backups and notifications.
     pub records: BTreeMap<RecordKind, Arc<MapRecord>>,
+    /// The projects that have a limit.
+    pub quotas: BTreeMap<String, Quota>,
 }
 
 /// The settings that the map takes from `cluster.toml`, as long as a node has that file.

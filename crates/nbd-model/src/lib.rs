@@ -7,6 +7,7 @@
 //! - [`cluster_id`]: the ID that tells clusters of the same name apart.
 //! - [`command`]: the operations in a log entry; [`outcome`]: their results.
 //! - [`writer`]: who may write to a volume. [`volume_limits`]: how fast its clients may be.
+//! - [`quota`]: how many volumes and bytes a project may have.
 //! - [`fill`]: standbys and unfinished volumes, which admit only the writer of a copy.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
 //! - [`snapshot`]: the metadata and names of snapshots. [`snapshot_name`]: `VOLUME@SNAPSHOT`.
@@ -42,6 +43,7 @@ pub mod membership;
 pub mod moves;
 pub mod outcome;
 pub mod placement;
+pub mod quota;
 pub mod range;
 mod recovery;
 pub mod redirect;

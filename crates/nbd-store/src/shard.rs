@@ -22,6 +22,7 @@
 //! - [`volume_snapshots`]: takes, deletes and lists the snapshots of volumes.
 //! - [`schedules`]: stores and lists the schedules of volumes.
 //! - [`volume_limits`]: stores and finds the limits of volumes.
+//! - [`quotas`]: what a project has, and what a command would add to it.
 //! - [`branches`]: clones, rollback and flatten.
 //! - [`ancestry`]: finds the content that a volume or snapshot inherits.
 //! - [`hole_space`]: the space that the trims of a clone need.
@@ -49,6 +50,7 @@ mod lost_writes;
 mod naming;
 pub(crate) mod pins;
 pub(crate) mod plan;
+mod quotas;
 pub(crate) mod reader;
 mod redirects;
 mod schedules;

@@ -20,6 +20,8 @@
 //! 2, restart: | machine | node, load balancer and control API, each u64 | expires, ms u64 |
 //!             | force u8 | stage u8 | reason of a refusal, as a name |
 //! 3, record:  | kind u8 | revision u64 | text, after a u32 |, once for each kind
+//! 4, quotas:  | count u16 |, then for each: | project, as a name | bytes | volumes |
+//! A limit of a quota: | is set u8 | value u64 |
 //! A name or zone: | length u8 | text |
 //! ```
 
@@ -38,6 +40,7 @@ use crate::input::Input;
 use crate::limits::REPLICAS_KNOWN_MAX;
 use crate::lineage::ShardOrigin;
 use crate::members::{put_node_and_addresses, take_node_and_addresses};
+use crate::quota::{QUOTAS_MAX, Quota};
 
 /// The position is the stored number.
 const PLACEMENTS: [Placement; 3] = [Placement::Manual, Placement::Auto, Placement::Paused];
@@ -48,6 +51,7 @@ const NAMES_MAX: usize = 4 * NODES_MAX;
 const ACCESS_TAG: u8 = 1;
 const RESTART_TAG: u8 = 2;
 const RECORD_TAG: u8 = 3;
+const QUOTAS_TAG: u8 = 4;
 
 type NodeLists = BTreeMap<ShardId, Vec<NodeName>>;
 
@@ -80,8 +84,10 @@ impl ClusterMap {
         put_count(&mut out, names.len(), NAMES_MAX)?;
         names.iter().try_for_each(|name| put_name(&mut out, name.as_str()))?;
         lists.iter().try_for_each(|lists| put_lists(&mut out, lists, &names))?;
-        let has_sections =
-            self.access.is_some() || self.restart.is_some() || !self.records.is_empty();
+        let has_sections = self.access.is_some()
+            || self.restart.is_some()
+            || !self.records.is_empty()
+            || !self.quotas.is_empty();
         let has_copies = has_sections || self.replicas != 0 || !self.copies.is_empty();
         let has_keep_deleted = has_copies || !self.keep_deleted.is_zero();
         if self.next_shard != 0 || has_keep_deleted {
@@ -112,6 +118,11 @@ impl ClusterMap {
             out.extend([RECORD_TAG, *kind as u8]);
             out.extend(record.revision.to_le_bytes());
             put_text(&mut out, &record.text, RECORD_BYTES_MAX)?;
+        }
+        if !self.quotas.is_empty() {
+            out.push(QUOTAS_TAG);
+            put_count(&mut out, self.quotas.len(), QUOTAS_MAX)?;
+            self.quotas.iter().try_for_each(|(name, quota)| put_quota(&mut out, name, *quota))?;
         }
         (out.len() <= MAP_BYTES_MAX).then_some(out)
     }
@@ -167,6 +178,7 @@ impl ClusterMap {
                     let record = MapRecord { revision: rest.u64()?, text: take_text(rest)? };
                     map.records.insert(kind, record.into());
                 }
+                QUOTAS_TAG => map.quotas = take_list(rest, QUOTAS_MAX, take_quota)?,
                 _ => return None,
             }
         }
@@ -249,6 +261,21 @@ fn take_restart(rest: &mut Input<'_>) -> Option<RestartOrder> {
         _ => return None,
     };
     Some(RestartOrder { machine, node, balancer, control, expires_ms, force, stage })
+}
+
+fn put_quota(out: &mut Vec<u8>, project: &str, quota: Quota) -> Option<()> {
+    put_name(out, project)?;
+    for limit in [quota.bytes, quota.volumes] {
+        out.push(limit.is_some().into());
+        out.extend(limit.unwrap_or(0).to_le_bytes());
+    }
+    Some(())
+}
+
+fn take_quota(rest: &mut Input<'_>) -> Option<(String, Quota)> {
+    let project = take_name(rest)?;
+    let mut limit = || Some((rest.u8()? != 0).then_some(rest.u64()?));
+    Some((project, Quota { bytes: limit()?, volumes: limit()? }))
 }
 
 fn take_list<T, L: FromIterator<T>>(

@@ -107,3 +107,13 @@ fn each_stage_of_a_restart_survives_the_encoding() {
         assert_eq!(ClusterMap::decode(&map.encode().unwrap()), Some(map));
     }
 }
+
+#[test]
+fn a_bounded_number_of_quotas_survives_the_encoding() {
+    let quota = Quota { bytes: Some(0), volumes: None };
+    let quotas = (0..crate::quota::QUOTAS_MAX).map(|number| (format!("p{number}"), quota));
+    let mut map = ClusterMap { quotas: quotas.collect(), ..sample() };
+    assert_eq!(ClusterMap::decode(&map.encode().unwrap()).as_ref(), Some(&map));
+    map.quotas.insert("more".to_owned(), quota);
+    assert_eq!(map.encode(), None);
+}

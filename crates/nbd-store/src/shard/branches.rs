@@ -207,7 +207,7 @@ impl Metadata {
     }
 
     /// Checks that `source` can be cloned, and returns its size.
-    fn check_source(&self, source: VolumeId) -> Result<u64, Rejection> {
+    pub(super) fn check_source(&self, source: VolumeId) -> Result<u64, Rejection> {
         if let Some(snapshot) = self.snapshots.get(source) {
             return self.check_chain(snapshot.parent).map(|()| snapshot.size);
         }

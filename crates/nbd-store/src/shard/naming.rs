@@ -77,11 +77,8 @@ impl ShardState {
     pub(super) fn name_volume(&mut self, naming: &NameVolume<'_>) -> Result<Outcome, Rejection> {
         let NameVolume { volume: seen, name, needs_redirect, now_ms } = *naming;
         let (metadata, id) = (&self.metadata, seen.id);
-        match metadata.volumes.by_name(name).or_else(|| metadata.volumes.by_wanted(name)) {
-            // The command is repeated.
-            Some(own) if own.id == id => return Ok(Outcome::VolumeChanged(own.clone().into())),
-            Some(other) => return Ok(Outcome::VolumeExists(other.clone().into())),
-            None => {}
+        if let Some(outcome) = metadata.naming_conflict(id, name) {
+            return Ok(outcome);
         }
         metadata.check_unchanged(seen)?;
         if !needs_redirect && !metadata.may_own_name(self.shard, name) {
@@ -156,7 +153,16 @@ impl Metadata {
         });
     }
 
-    fn check_unchanged(&self, seen: SeenVolume) -> Result<(), Rejection> {
+    /// The outcome of naming the volume `id`, if a volume of this shard has or wants the name.
+    pub(super) fn naming_conflict(&self, id: VolumeId, name: &str) -> Option<Outcome> {
+        Some(match self.volumes.by_name(name).or_else(|| self.volumes.by_wanted(name))? {
+            // The command is repeated.
+            own if own.id == id => Outcome::VolumeChanged(own.clone().into()),
+            other => Outcome::VolumeExists(other.clone().into()),
+        })
+    }
+
+    pub(super) fn check_unchanged(&self, seen: SeenVolume) -> Result<(), Rejection> {
         let volume = self.volumes.get(seen.id).filter(|volume| !volume.needs_redirect);
         volume.filter(|it| SeenVolume::from(*it) == seen).map(drop).ok_or(Rejection::UnknownVolume)
     }

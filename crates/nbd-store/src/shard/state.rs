@@ -562,6 +562,32 @@ impl Metadata {
         Outcome::SessionsEnded(u32::try_from(ended).expect("sessions are bounded"))
     }
 
+    /// The outcome of a creation whose name or key is not free.
+    pub(super) fn creation_conflict(
+        &self,
+        shard: ShardId,
+        body: &CreateVolumeBody<'_>,
+        needs_redirect: bool,
+    ) -> Option<Outcome> {
+        let CreateVolumeBody { name, key, fingerprint, .. } = *body;
+        if let Some(volume) = self.volumes.by_name(name) {
+            return Some(if key == 0 || volume.key != key {
+                Outcome::VolumeExists(Box::new(volume.clone()))
+            } else if volume.fingerprint == fingerprint {
+                Outcome::VolumeRepeated(Box::new(volume.clone()))
+            } else {
+                Outcome::Rejected(Rejection::KeyReused)
+            });
+        }
+        if !needs_redirect && !self.may_own_name(shard, name) {
+            return Some(Outcome::Rejected(Rejection::Moved));
+        }
+        if self.redirects.get(name).is_some() || self.volumes.by_wanted(name).is_some() {
+            return Some(Outcome::Rejected(Rejection::Redirected));
+        }
+        (key != 0 && self.volumes.has_key(key)).then_some(Outcome::Rejected(Rejection::KeyReused))
+    }
+
     pub(super) fn create_volume(
         &mut self,
         shard: ShardId,
@@ -569,25 +595,10 @@ impl Metadata {
         body: CreateVolumeBody<'_>,
         needs_redirect: bool,
     ) -> Outcome {
+        if let Some(outcome) = self.creation_conflict(shard, &body, needs_redirect) {
+            return outcome;
+        }
         let CreateVolumeBody { name, description, labels, now_ms, key, fingerprint } = body;
-        if let Some(volume) = self.volumes.by_name(name) {
-            return if key == 0 || volume.key != key {
-                Outcome::VolumeExists(Box::new(volume.clone()))
-            } else if volume.fingerprint == fingerprint {
-                Outcome::VolumeRepeated(Box::new(volume.clone()))
-            } else {
-                Outcome::Rejected(Rejection::KeyReused)
-            };
-        }
-        if !needs_redirect && !self.may_own_name(shard, name) {
-            return Outcome::Rejected(Rejection::Moved);
-        }
-        if self.redirects.get(name).is_some() || self.volumes.by_wanted(name).is_some() {
-            return Outcome::Rejected(Rejection::Redirected);
-        }
-        if key != 0 && self.volumes.has_key(key) {
-            return Outcome::Rejected(Rejection::KeyReused);
-        }
         if !is_volume_size(size) {
             return Outcome::Rejected(Rejection::BadCommand);
         }

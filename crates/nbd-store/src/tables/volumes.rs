@@ -7,6 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use nbd_access::rule_labels;
+use nbd_model::quota::{Amount, projects_of};
 use nbd_model::{Schedule, VolumeId, VolumeInfo};
 
 use super::paired_with;
@@ -42,6 +43,8 @@ pub(crate) struct Volumes {
     origins: Origins,
     /// The total size of all volumes.
     provisioned_bytes: u64,
+    /// What counts towards the quota of each project that has a volume.
+    projects: BTreeMap<String, Amount>,
     /// The number of volumes with `@` in their names.
     at_names: usize,
     /// The number of access rules of all volumes.
@@ -141,6 +144,11 @@ impl Volumes {
         self.provisioned_bytes
     }
 
+    /// What counts towards the quota of `project`.
+    pub(crate) fn amount_of(&self, project: &str) -> Amount {
+        self.projects.get(project).copied().unwrap_or_default()
+    }
+
     /// Whether a volume has `@` in its name.
     pub(crate) const fn has_at_names(&self) -> bool {
         self.at_names > 0
@@ -219,6 +227,10 @@ impl Volumes {
         self.by_wanted.extend(info.wanted.clone().map(|(name, _)| (name, info.id)));
         self.by_key.extend((info.key != 0).then_some((info.key, info.id)));
         self.held.extend(info.right.is_held.then_some(info.id));
+        for project in projects_of(&info) {
+            let amount = self.amount_of(project) + Amount::volume(info.size);
+            self.projects.insert(project.to_owned(), amount);
+        }
         self.origins.insert(&info);
         self.by_id.insert(info.id, info);
         true
@@ -257,6 +269,15 @@ impl Volumes {
         info.wanted.as_ref().inspect(|(name, _)| _ = self.by_wanted.remove(name));
         self.by_key.remove(&info.key);
         self.held.remove(&id);
+        for project in projects_of(&info) {
+            match self.projects.get_mut(project) {
+                Some(amount) if amount.volumes > 1 => {
+                    amount.bytes -= info.size;
+                    amount.volumes -= 1;
+                }
+                _ => _ = self.projects.remove(project),
+            }
+        }
         self.origins.remove(&info);
         self.changed.insert(id);
         Some(info)
