@@ -329,6 +329,12 @@ pub enum Rejection {
          `nbdctl volume clone --copy` begins another"
     )]
     OneFamily = 43,
+    /// The leader has refused a new volume because of its project's quota.
+    #[error("the volume does not fit into the quota of its project")]
+    OverQuota = 50,
+    /// The leader could not learn what the project has in another shard.
+    #[error("the quota of the project cannot be checked, because a shard does not answer")]
+    QuotaUnchecked = 51,
 }
 
 impl Rejection {
@@ -363,6 +369,8 @@ impl Rejection {
             41 => Self::Busy,
             42 => Self::Unsettled,
             43 => Self::OneFamily,
+            50 => Self::OverQuota,
+            51 => Self::QuotaUnchecked,
             _ => return None,
         })
     }

@@ -15,6 +15,7 @@ mod leader;
 mod limits;
 mod moved;
 mod naming;
+mod projects;
 mod redirects;
 mod snapshots;
 mod wire;
@@ -444,6 +445,26 @@ impl Control for ControlService {
         let subject = redirects::subject(request.get_ref());
         at_leader!(self, request, step_redirect, subject, |leader, message, _shard| {
             leader.step_redirect(&message).await?
+        })
+    }
+
+    async fn get_project(
+        &self,
+        request: Request<v1::GetProjectRequest>,
+    ) -> Result<Response<v1::GetProjectReply>, Status> {
+        let subject = Subject::read();
+        at_leader!(self, request, get_project, subject, |leader, message, _shard| {
+            leader.get_project(&message.project).await?
+        })
+    }
+
+    async fn list_projects(
+        &self,
+        request: Request<v1::ListProjectsRequest>,
+    ) -> Result<Response<v1::ListProjectsReply>, Status> {
+        let subject = Subject::list(0);
+        at_leader!(self, request, list_projects, subject, |leader, message, _shard| {
+            leader.list_projects(message).await?
         })
     }
 

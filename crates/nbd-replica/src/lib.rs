@@ -15,6 +15,7 @@
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `jobs` | the leader's background work: schedules, flattens, redirects, timeouts |
 //! | `control_service` | the gRPC service behind the control API |
+//! | `other_shards` | asks other leaders what counts towards the quota of a project |
 //! | `history` | events and samples for operators |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
 //! | `copy_ages` | the ages of backups and standby copies, for health and metrics |
@@ -37,6 +38,7 @@ mod limits;
 mod map;
 mod members;
 mod metrics;
+mod other_shards;
 mod placement;
 pub mod program;
 mod registry;

@@ -17,6 +17,7 @@ mod editor;
 pub(crate) mod joining;
 mod leader_link;
 pub(crate) mod machine;
+mod quotas;
 mod recoveries;
 pub(crate) mod registration;
 pub(crate) mod restart;

@@ -10,7 +10,7 @@ use prost_build::{Comments, Method, Service, ServiceGenerator};
 
 /// The calls that a service has gained since it was released. Their methods have a default, so that
 /// earlier implementations of the trait still compile.
-const LATER_CALLS: [&str; 8] = [
+const LATER_CALLS: [&str; 13] = [
     "GiveUp",
     "ReserveRecovery",
     "CreateFilledVolume",
@@ -21,6 +21,9 @@ const LATER_CALLS: [&str; 8] = [
     "ReportControl",
     "OrderRestart",
     "AnswerRestart",
+    "GetProject",
+    "ListProjects",
+    "SetQuota",
 ];
 
 #[derive(Debug, Clone, Copy)]

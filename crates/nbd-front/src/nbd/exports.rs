@@ -34,6 +34,14 @@ const NAME_IN_USE: ExportRefusal = ExportRefusal::Platform(
     "a clone with this name is being created or deleted: try again in a few seconds",
 );
 
+const OVER_QUOTA: ExportRefusal = ExportRefusal::Forbidden(
+    "no such volume, and a new one would exceed the project's quota: see `nbdctl project list`",
+);
+
+const QUOTA_UNCHECKED: ExportRefusal = ExportRefusal::Platform(
+    "cannot check the project's quota for a new volume while a shard is down: try again later",
+);
+
 const JUST_RECOVERED: ExportRefusal = ExportRefusal::Missing(
     "no such volume, and a recent recovery of its shard may have lost it: restore it, or create it \
      with `nbdctl volume create`",
@@ -299,6 +307,8 @@ pub(super) async fn create(
         }
         Outcome::Rejected(Rejection::Redirected) => Err(NAME_IN_USE),
         Outcome::Rejected(Rejection::UnknownVolume) => Err(JUST_RECOVERED),
+        Outcome::Rejected(Rejection::OverQuota) => Err(OVER_QUOTA),
+        Outcome::Rejected(Rejection::QuotaUnchecked) => Err(QUOTA_UNCHECKED),
         other => {
             warn!(outcome = ?other, "cannot create a volume");
             Err(ExportRefusal::Policy)

@@ -215,6 +215,8 @@ fn rejection_from(rejection: i32) -> Option<Rejection> {
         v1::CommandRejection::Standby => Rejection::Standby,
         v1::CommandRejection::Unfinished => Rejection::Unfinished,
         v1::CommandRejection::Redirected => Rejection::Redirected,
+        v1::CommandRejection::OverQuota => Rejection::OverQuota,
+        v1::CommandRejection::QuotaUnchecked => Rejection::QuotaUnchecked,
     })
 }
 

@@ -33,6 +33,8 @@ use crate::limits::{GROUP_CONTROL_MAX, GROUP_MAILBOX_MAX};
 #[derive(Debug)]
 pub(super) enum GroupRequest {
     Propose { command: Bytes, reply: Reply },
+    // The box keeps the requests of writes small.
+    ProposeIn { term: Term, command: Box<Bytes>, reply: Reply },
     Barrier(Reply),
     Change(MembershipChange, Reply),
 }
@@ -235,6 +237,15 @@ impl GroupHandle {
     /// A command above the shard's format level never enters the log, because it would stop the
     /// replicas of an earlier release.
     pub async fn run(&self, command: Bytes) -> Result<Outcome, RunError> {
+        self.run_in(None, command).await
+    }
+
+    /// Like [`Self::run`]. With a `term`, the command enters the log only in that term.
+    pub(crate) async fn run_in(
+        &self,
+        term: Option<Term>,
+        command: Bytes,
+    ) -> Result<Outcome, RunError> {
         let header = decode_all(&command).next().and_then(Result::ok).map(|first| first.header);
         let is_too_new = || header.is_some_and(|it| !it.is_allowed_at(self.reader.format_level()));
         if is_too_new() {
@@ -245,7 +256,12 @@ impl GroupHandle {
             }
         }
         let (reply, answer) = oneshot::channel();
-        self.propose(command, Reply::Once(reply)).await?;
+        let reply = Reply::Once(reply);
+        let request = match term {
+            Some(term) => GroupRequest::ProposeIn { term, command: Box::new(command), reply },
+            None => GroupRequest::Propose { command, reply },
+        };
+        self.send_request(request).await?;
         match answer.await.map_err(|_| GroupStopped)? {
             ReplicaReply::Outcome(outcome) => {
                 if let Outcome::VolumeChanged(_)

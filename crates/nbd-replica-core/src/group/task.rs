@@ -383,6 +383,7 @@ impl GroupTask {
         if self.is_superseded() {
             for request in batch.drain(..) {
                 let (GroupRequest::Propose { reply, .. }
+                | GroupRequest::ProposeIn { reply, .. }
                 | GroupRequest::Barrier(reply)
                 | GroupRequest::Change(_, reply)) = request;
                 reply.send(ReplicaReply::NotLeader(None), (now, Instant::now()));
@@ -399,6 +400,13 @@ impl GroupTask {
                         self.trace.arrived(&command, span, in_flight);
                     }
                     commands.push((command, reply));
+                }
+                GroupRequest::ProposeIn { term, command, reply } => {
+                    if term == self.parts.replica.summary().term {
+                        commands.push((*command, reply));
+                    } else {
+                        reply.send(ReplicaReply::NotLeader(None), (now, Instant::now()));
+                    }
                 }
                 GroupRequest::Barrier(reply) => self.step(ReplicaEvent::Barrier(reply)),
                 GroupRequest::Change(change, reply) => {

@@ -7,6 +7,7 @@
 //! - `credit`: enforces the limits of volumes.
 //! - [`read`]: reads under the leader's lease or after a barrier.
 //! - `space`: reserves disk space for mutations.
+//! - `quotas`: admits the commands that can grow a project.
 //! - `splits`: what the leader refuses after a split.
 //! - `trim`: zeroes the partly covered blocks of a trim.
 //! - `snapshot_command`: proposes the commands that take snapshots.
@@ -22,6 +23,7 @@ mod due_snapshots;
 mod expiry;
 mod flattens;
 mod local_attachment;
+mod quotas;
 pub mod read;
 mod recovered;
 mod snapshot_command;
@@ -61,6 +63,7 @@ pub use expiry::{DetachedSessions, LostSession};
 pub use flattens::Flattens;
 pub use local_attachment::HostedAttachment;
 pub(crate) use local_attachment::query_span_name;
+pub use quotas::{Admitted, NotAdmitted, OtherShards, ProjectPart};
 pub use read::{BlockFetch, BlockFetchError, BlockRepair};
 pub use space::SpaceReservations;
 pub use splits::{WrongShard, missing_split};
@@ -89,6 +92,8 @@ pub struct HostingContext {
     pub(crate) admission: Admission,
     pub flattens: Flattens,
     pub(crate) repair: Arc<dyn BlockRepair>,
+    other_shards: Arc<dyn OtherShards>,
+    quota_locks: quotas::Locks,
     pub shutdown: Shutdown,
     pub(crate) corrupt: CorruptReads,
     pub tracer: Tracer,
@@ -101,6 +106,7 @@ impl HostingContext {
         reservations: SpaceReservations,
         admission: Admission,
         repair: Arc<dyn BlockRepair>,
+        other_shards: Arc<dyn OtherShards>,
         shutdown: &Shutdown,
         tracer: &Tracer,
     ) -> Self {
@@ -110,6 +116,8 @@ impl HostingContext {
             admission,
             flattens: Flattens::new(settings.flatten_bytes_per_second),
             repair,
+            other_shards,
+            quota_locks: quotas::Locks::default(),
             shutdown: shutdown.clone(),
             corrupt: CorruptReads::new(),
             tracer: tracer.clone(),
@@ -235,6 +243,7 @@ impl HostedShard {
             Some(Command::CreateVolume { body, .. }) if self.may_have_lost(body.name) => {
                 return Ok(Outcome::Rejected(Rejection::UnknownVolume));
             }
+            Some(Command::CreateVolume { .. }) => return self.create_for_attach(command).await,
             Some(Command::OpenReader { .. } | Command::OpenWriter(_)) if !has_writers() => {
                 return refused;
             }

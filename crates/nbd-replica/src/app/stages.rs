@@ -47,6 +47,7 @@ use crate::diagnostics::Diagnostics;
 use crate::http::Health;
 use crate::map::start::{Stored, ask_others, open_disk};
 use crate::members::cluster_id;
+use crate::other_shards::ShardCaller;
 use crate::registry::{RegistryGuard, Replicas};
 
 /// Implements [`Replica::start_on`].
@@ -250,6 +251,7 @@ impl<'a> NodeContext<'a> {
         .spawn(&config.node)
         .map_err(StartError::Thread)?;
 
+        let others = Arc::new(ShardCaller::new(known.clone(), addresses.clone()));
         let services = Services::new(
             config,
             addresses,
@@ -270,8 +272,15 @@ impl<'a> NodeContext<'a> {
             SpaceReservations { space: Arc::clone(&space), checkpoints: checkpoints.clone() };
         let (admission, repair) = (log_handle.admission(), services.repair());
         let settings = config.hosting_settings();
-        let hosting =
-            HostingContext::new(settings, reservations, admission, repair, shutdown, tracer);
+        let hosting = HostingContext::new(
+            settings,
+            reservations,
+            admission,
+            repair,
+            others,
+            shutdown,
+            tracer,
+        );
         let starter = ShardStarter {
             config: Config::clone(config),
             log: log_handle,

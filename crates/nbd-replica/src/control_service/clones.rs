@@ -124,7 +124,7 @@ impl ControlLeader<'_> {
         let command = command::encode_clone_volume(&new).map_err(encode_error)?;
         // Only the clone of a volume takes a snapshot.
         let volume = request.snapshot.is_empty().then_some(source);
-        let outcome = self.shard.run_snapshot_command(volume.as_slice(), command).await;
+        let outcome = self.admit(command).await?.run_with_snapshots(volume.as_slice()).await;
         match outcome.map_err(|error| run_error(&error))? {
             Outcome::Rejected(Rejection::UnknownVolume) => Err(source_deleted()),
             Outcome::Rejected(Rejection::ChainTooLong) => Err(chain_too_long()),
@@ -167,6 +167,8 @@ impl ControlLeader<'_> {
             let name = proposal.map(|proposal| choose_name(&existing, None, proposal));
             let keep_as = name.as_deref();
             let rollback = Rollback { volume, snapshot, keep_as, force, key, now_ms };
+            let command = command::encode_rollback_volume(&rollback).map_err(encode_error)?;
+            let admitted = self.admit(command).await?;
             // A rollback that the log refuses must not cost a silent writer its right.
             if needs_idle && self.reader().sessions_of(volume) == 0 {
                 match self.reader().rollback_refusal(&rollback) {
@@ -176,8 +178,7 @@ impl ControlLeader<'_> {
                 }
                 self.shard.free_silent_right(volume).await.map_err(|error| run_error(&error))?;
             }
-            let command = command::encode_rollback_volume(&rollback).map_err(encode_error)?;
-            let outcome = self.shard.run_snapshot_command(&[volume], command).await;
+            let outcome = admitted.run_with_snapshots(&[volume]).await;
             match outcome.map_err(|error| run_error(&error))? {
                 // Another call has taken the name after the choice.
                 Outcome::SnapshotExists(_) => {}

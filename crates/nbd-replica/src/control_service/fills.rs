@@ -72,7 +72,7 @@ impl ControlLeader<'_> {
             }
         }
         let snapshotted = begin.keep_as.map(|_| volume);
-        let outcome = self.shard.run_snapshot_command(snapshotted.as_slice(), command).await;
+        let outcome = self.admit(command).await?.run_with_snapshots(snapshotted.as_slice()).await;
         self.fill_reply(volume, outcome.map_err(|error| run_error(&error))?)
     }
 
@@ -92,7 +92,7 @@ impl ControlLeader<'_> {
         }
         let command = EndFill { volume, writer, force, back_to, now_ms }.encode();
         let rolled_back = back_to.map(|_| volume);
-        let outcome = self.shard.run_snapshot_command(rolled_back.as_slice(), command).await;
+        let outcome = self.admit(command).await?.run_with_snapshots(rolled_back.as_slice()).await;
         self.fill_reply(volume, outcome.map_err(|error| run_error(&error))?)
     }
 

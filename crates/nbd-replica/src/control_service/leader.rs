@@ -108,7 +108,7 @@ impl ControlLeader<'_> {
     }
 
     pub(super) async fn run(&self, command: Bytes) -> Result<Outcome, Status> {
-        self.shard.group.run(command).await.map_err(|error| run_error(&error))
+        self.admit(command).await?.run().await.map_err(|error| run_error(&error))
     }
 
     /// Reads the shard's state, and confirms that this replica still leads.
@@ -348,6 +348,8 @@ impl ControlLeader<'_> {
         let from = (from != 0).then_some(from);
         let volume = check::volume(volume)?;
         check::size(size)?;
+        let command = command::encode_resize_volume(volume, from, size, force, now_ms);
+        let admitted = self.admit(command).await?;
         let _snapshots = self.shard.group.space().snapshots.hold_snapshots(volume).await;
         // If the new end lies inside a block, shrinking needs space like a write-zeroes.
         let _reservation = match self.reader().volume(volume) {
@@ -364,8 +366,7 @@ impl ControlLeader<'_> {
             }
             _ => None,
         };
-        let command = command::encode_resize_volume(volume, from, size, force, now_ms);
-        match self.run(command).await? {
+        match admitted.run().await.map_err(|error| run_error(&error))? {
             Outcome::VolumeChanged(info) => {
                 info!(volume = %info.id.0, name = %info.name, size, "resized a volume");
                 Ok(v1::ResizeVolumeReply { volume: Some(wire::volume(&info)) })

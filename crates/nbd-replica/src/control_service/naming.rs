@@ -110,6 +110,9 @@ impl ControlLeader<'_> {
             admitted.map_err(|error| Status::failed_precondition(error.to_string()))?;
         }
         self.check_new_name(name).await?;
+        let volume = SeenVolume { id, name_id, is_deleted };
+        let command = NameVolume { volume, name, needs_redirect, now_ms }.encode();
+        let admitted = self.admit(command.map_err(encode_error)?).await?;
         // A retry must succeed, although a client may have attached to the new name meanwhile.
         if self.reader().volume_by_name(name).is_none() {
             self.end_lost_clients(id, true).await?;
@@ -117,9 +120,7 @@ impl ControlLeader<'_> {
                 self.shard.free_silent_right(id).await.map_err(|error| run_error(&error))?;
             }
         }
-        let volume = SeenVolume { id, name_id, is_deleted };
-        let command = NameVolume { volume, name, needs_redirect, now_ms }.encode();
-        match self.run(command.map_err(encode_error)?).await? {
+        match admitted.run().await.map_err(|error| run_error(&error))? {
             Outcome::VolumeChanged(info) => {
                 let wanted = info.wanted.as_ref().filter(|(wanted, _)| **wanted == **name);
                 let wanted_id = wanted.map_or(0, |(_, name_id)| name_id.0);

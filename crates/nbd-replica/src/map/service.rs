@@ -360,6 +360,21 @@ impl Map for MapService {
         self.change(false, |map| orders::record_answer(map, answer)).await
     }
 
+    async fn set_quota(
+        &self,
+        request: Request<v1::SetQuotaRequest>,
+    ) -> Result<Response<v1::MapChanged>, Status> {
+        let message = request.into_inner();
+        if !self.editor.is_local(message.to.as_ref())? {
+            let forward = |channel, to| {
+                let request = v1::SetQuotaRequest { to: Some(to), ..message.clone() };
+                async move { MapClient::new(channel).set_quota(request).await }
+            };
+            return self.editor.call_leader(forward).await;
+        }
+        Ok(Response::new(v1::MapChanged { version: self.editor.set_quota(message).await? }))
+    }
+
     async fn set_node(
         &self,
         request: Request<v1::SetNodeRequest>,

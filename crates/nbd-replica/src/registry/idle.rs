@@ -1,11 +1,12 @@
 //! A replica without tasks, for tests of single services.
 
 use clap::Parser as _;
-use nbd_front::{ClusterAccess, NodeChannels};
+use nbd_front::{BoxFuture, ClusterAccess, NodeChannels};
 use nbd_model::{Owner, VolumeId};
 use nbd_replica_core::disk::checkpoint_thread::CheckpointHandle;
 use nbd_replica_core::sessions::hosted::{
-    BlockFetch, BlockFetchError, BlockRepair, HostingContext, SpaceReservations,
+    BlockFetch, BlockFetchError, BlockRepair, HostingContext, OtherShards, ProjectPart,
+    SpaceReservations,
 };
 use nbd_service::trace::Tracer;
 use nbd_service::{ClusterConfig, Shutdown};
@@ -24,6 +25,12 @@ impl BlockRepair for NoPeers {
     }
 }
 
+impl OtherShards for NoPeers {
+    fn project_part<'a>(&'a self, _: ShardId, _: &'a str) -> BoxFuture<'a, ProjectPart> {
+        Box::pin(std::future::pending())
+    }
+}
+
 impl HostedReplica {
     pub(crate) fn idle(group: GroupHandle, space: &Arc<SpaceGauge>) -> Self {
         let toml = "name = 'demo'\n[[nodes]]\nname = 'a'\nnbd = '127.0.0.1:1'\n\
@@ -37,6 +44,7 @@ impl HostedReplica {
             config.hosting_settings(),
             space,
             nbd_replica_core::fairness::Admission::default(),
+            Arc::new(NoPeers),
             Arc::new(NoPeers),
             &Shutdown::new(),
             &Tracer::off(),

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_consensus::Role;
-use nbd_front::{GroupStopped, RunError};
+use nbd_front::RunError;
 use nbd_model::{Outcome, VolumeId};
-use nbd_service::tasks;
 
-use super::HostedShard;
+use super::{Admitted, HostedShard};
 use crate::disk::space::fence::CountsHeld;
 
 /// Delay before the next request if a checkpoint has not flushed the layers, as on a full disk.
@@ -16,8 +15,8 @@ const LAYERS_POLL: Duration = Duration::from_millis(200);
 
 impl HostedShard {
     /// Proposes a command that takes a snapshot of `volumes`, or that gives them a new branch.
-    /// Every such command must use this function, because overwrites need new slots after it; see
-    /// [`crate::disk::space::fence`].
+    /// Overwrites need new slots after it; see [`crate::disk::space::fence`]. So every such command
+    /// must use this function, or [`Admitted::run_with_snapshots`] if it can grow a project.
     ///
     /// Waits without a timeout while a volume has too many snapshots that no checkpoint covers.
     /// Dropping the future is safe, but the command may still take effect.
@@ -26,17 +25,13 @@ impl HostedShard {
         volumes: &[VolumeId],
         command: Bytes,
     ) -> Result<Outcome, RunError> {
-        let held = self.admit_snapshot(volumes).await?;
-        let group = self.group.clone();
-        // The counts must wait for the outcome, even if the caller does not.
-        let proposal = tasks::spawn(async move {
-            let _held = held;
-            group.run(command).await
-        });
-        proposal.await.map_err(|_| GroupStopped)?
+        Admitted::unchecked(self, command).run_with_snapshots(volumes).await
     }
 
-    async fn admit_snapshot(&self, volumes: &[VolumeId]) -> Result<CountsHeld, RunError> {
+    pub(super) async fn admit_snapshot(
+        &self,
+        volumes: &[VolumeId],
+    ) -> Result<CountsHeld, RunError> {
         let reader = self.group.reader();
         let must_wait = || volumes.iter().any(|volume| reader.has_too_many_layers(*volume));
         loop {

@@ -45,6 +45,8 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         Rejection::Standby => v1::CommandRejection::Standby,
         Rejection::Unfinished => v1::CommandRejection::Unfinished,
         Rejection::Redirected => v1::CommandRejection::Redirected,
+        Rejection::OverQuota => v1::CommandRejection::OverQuota,
+        Rejection::QuotaUnchecked => v1::CommandRejection::QuotaUnchecked,
     }
 }
 

@@ -1,0 +1,45 @@
+//! Changes the quota of a project in the map.
+
+use nbd_access::Project;
+use nbd_model::quota::{QUOTAS_MAX, Quota};
+use nbd_model::{ClusterMap, FormatLevel};
+use nbd_rpc::{conflict, v1};
+use tonic::Status;
+
+use super::MapEditor;
+
+impl MapEditor {
+    /// Returns the first version of the map that has the change.
+    pub(super) async fn set_quota(&self, request: v1::SetQuotaRequest) -> Result<u64, Status> {
+        let project = request.project.parse::<Project>();
+        project.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        if !self.has_level(FormatLevel::HEALING) {
+            let kind = v1::Conflict::UpgradeRequired.into();
+            let level = FormatLevel::HEALING;
+            let text = format!("quotas need format level {level}: run `nbdctl cluster upgrade`");
+            return Err(conflict(
+                &v1::ConflictDetail { conflict: kind, ..Default::default() },
+                text,
+            ));
+        }
+        self.update(|map| apply(map, request)).await
+    }
+}
+
+fn apply(map: &mut ClusterMap, request: v1::SetQuotaRequest) -> Result<(), Status> {
+    let old = map.quotas.remove(&request.project).unwrap_or_default();
+    let new = Quota {
+        bytes: request.bytes.map_or(old.bytes, |limit| limit.value),
+        volumes: request.volumes.map_or(old.volumes, |limit| limit.value),
+    };
+    if new != Quota::default() {
+        map.quotas.insert(request.project, new);
+    }
+    if map.quotas.len() > QUOTAS_MAX {
+        return Err(Status::resource_exhausted(format!(
+            "{QUOTAS_MAX} projects have a quota already: remove one with `nbdctl project set NAME \
+             --quota none --max-volumes none`"
+        )));
+    }
+    Ok(())
+}
