@@ -33,6 +33,7 @@ mod operations;
 pub(crate) mod own_calls;
 mod placement;
 mod problem;
+mod projects;
 mod reference;
 mod repositories;
 mod restart;
@@ -136,6 +137,8 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(invitations::delete))
         .routes(routes!(enrolment::public_ca))
         .routes(routes!(enrolment::enrol))
+        .routes(routes!(projects::list))
+        .routes(routes!(projects::update))
         .routes(routes!(tokens::list, tokens::create))
         .routes(routes!(tokens::delete))
         .routes(routes!(ca::list))

@@ -3,6 +3,7 @@
 //! - [`state`]: the state of the process, and the deadline of a request.
 //! - [`scope`]: that state as one caller sees it.
 //! - [`volumes`], [`snapshots`], [`export_name`], [`operations`]: find these for a caller.
+//! - [`projects`]: adds up what each project has in all shards.
 //! - [`redirects`]: follows and changes the names that lead to another shard.
 //! - [`access`]: the certificates, tokens and invitations in the cluster map.
 //! - [`records`]: the repositories, jobs, restores and receivers in the map.
@@ -23,6 +24,7 @@ pub(crate) mod operations;
 pub(crate) mod peers;
 pub(crate) mod problem;
 pub(crate) mod records;
+pub(crate) mod projects;
 pub(crate) mod redirects;
 pub(crate) mod scope;
 pub(crate) mod sealing;

@@ -109,6 +109,26 @@ impl MapFollower {
         })
     }
 
+    /// Waits at most `time` until all running nodes have the map `version`.
+    #[must_use]
+    pub fn await_nodes(&self, version: u64, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let request =
+                v1::GetMapRequest { version: version.saturating_sub(1), ..self.request(true) };
+            let mut calls = TaskSet::new();
+            for address in self.nodes().into_values() {
+                let (channels, request) = (self.channels(), request.clone());
+                calls.spawn(async move {
+                    let ask = || get_map(&channels, &address, request.clone(), time);
+                    while ask().await.is_ok_and(|reply| reply.map.is_empty()) {
+                        sleep(PAUSE_MIN).await;
+                    }
+                });
+            }
+            let _ = tokio::time::timeout(time, calls.join_all()).await;
+        })
+    }
+
     /// Follows the map, and never returns.
     #[must_use]
     pub fn follow(self) -> BoxFuture<'static, ()> {

@@ -16,6 +16,7 @@
 //! - `recover` changes the data directory of a stopped node after the loss of a majority.
 //! - `ca` creates, renews and revokes the certificates of a cluster.
 //! - `token` creates, lists and removes the tokens of the control API.
+//! - `project` sets quotas, and shows their use.
 //! - `invite` lets machines and clients join.
 //! - `probe` sends one HTTP request.
 //! - `completions` completes command lines in a shell.
@@ -46,6 +47,7 @@ pub(crate) mod node;
 pub(crate) mod operation;
 pub(crate) mod probe;
 pub(crate) mod program;
+pub(crate) mod project;
 pub(crate) mod qemu_disk;
 pub(crate) mod recover;
 pub(crate) mod replica;

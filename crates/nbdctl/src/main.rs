@@ -42,8 +42,9 @@ use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
     aliases, attach, backup, balancer, ca, cluster, completions, df, events, export, health,
-    import, internal, invite, mirror, node, operation, probe, program, qemu_disk, recover, replica,
-    repo, restore, session, setup, shard, snapshot, support_bundle, tls, token, top, up, volume,
+    import, internal, invite, mirror, node, operation, probe, program, project, qemu_disk, recover,
+    replica, repo, restore, session, setup, shard, snapshot, support_bundle, tls, token, top, up,
+    volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -154,6 +155,9 @@ enum Command {
     /// Create, list and remove tokens for the control API.
     #[command(after_help = token::HELP, alias = "tokens")]
     Token(token::Args),
+    /// Set the quotas of projects, and show their use.
+    #[command(after_help = project::HELP, aliases = ["projects", "quota"])]
+    Project(project::Args),
     /// Show and change the replicas of a shard. For use without a control API.
     Replica(Box<replica::Args>),
     /// Distribute NBD clients over several load balancers.
@@ -256,6 +260,7 @@ fn main() -> ExitCode {
         Command::Ca(args) => ca::run(&args, &api_flags),
         Command::Invite(args) => invite::run(args, &api_flags),
         Command::Token(args) => token::run(args, &api_flags),
+        Command::Project(args) => project::run(args, &api_flags),
         Command::Balance(args) => {
             let api_flags = api_flags.with_tls(None);
             return without_api(&api_flags, || exit_code(nbd_balance::program::run(*args)));

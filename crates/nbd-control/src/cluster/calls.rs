@@ -147,6 +147,7 @@ calls! { Control, control, target, target, require_upgrade:
     Idempotent create_snapshot(CreateSnapshotRequest) -> (ShardId, v1::CreateSnapshotReply);
     ReadOnly get_snapshot(GetSnapshotRequest) -> (ShardId, v1::GetSnapshotReply);
     ReadOnly list_snapshots(ListSnapshotsRequest) -> (ShardId, v1::ListSnapshotsReply);
+    ReadOnly list_projects(ListProjectsRequest) -> v1::ListProjectsReply;
     ReadOnly list_changes(ListChangesRequest) -> v1::ListChangesReply;
     Idempotent update_snapshot(UpdateSnapshotRequest) -> (ShardId, v1::UpdateSnapshotReply);
     Idempotent delete_snapshot(DeleteSnapshotRequest) -> v1::DeleteSnapshotReply;
@@ -172,6 +173,7 @@ calls! { Map, map, to, address, require_upgrade:
     /// The next report corrects one that arrives late.
     ReadOnly report_control(ReportControlRequest) -> v1::ReportControlReply;
     Idempotent set_node(SetNodeRequest) -> v1::MapChanged;
+    Idempotent set_quota(SetQuotaRequest) -> v1::MapChanged;
 }
 
 calls! { Planner, planner, to, address, require_upgrade:

@@ -25,7 +25,7 @@ use crate::limits::RETRY_AFTER_S;
     components(schemas(nbd_api::Problem, Page<Volume>)),
     tags(
         (name = "cluster", description = "The cluster as a whole."),
-        (name = "access", description = "Invitations, tokens and certificates."),
+        (name = "access", description = "Invitations, tokens, certificates and quotas."),
         (name = "volumes", description = "Named block devices."),
         (name = "snapshots", description = "Read-only states of volumes."),
         (name = "sessions", description = "The clients of volumes."),

@@ -64,6 +64,8 @@ const OPERATIONS: &[&str] = &[
     "GET /api/v1/repositories/{name}/backups",
     "POST /api/v1/repositories/{name}/restores",
     "GET /api/v1/repositories/{name}/volumes",
+    "GET /api/v1/projects",
+    "PATCH /api/v1/projects/{name}",
     "GET /api/v1/sessions",
     "DELETE /api/v1/sessions/{id}",
     "GET /api/v1/shards",

@@ -1,8 +1,9 @@
-//! The examples for invitations, tokens and certificates.
+//! The examples for invitations, tokens, certificates and quotas.
 
 use nbd_api::ProcessKind;
 use nbd_api::access::*;
 use nbd_api::enrolment::*;
+use nbd_api::project::{ProjectUse, UpdateProject};
 
 use super::{Example, example, page, timestamp};
 
@@ -32,7 +33,19 @@ pub(super) fn examples() -> Vec<Example> {
     let all = Certificates { cas, certificates: certificates.clone() };
     let silent = vec![ProcessName { kind: ProcessKind::Control, name: "c".into() }];
     let spread = Revoked { certificates: Vec::new(), unconfirmed: Vec::new(), silent };
+    let project = ProjectUse {
+        name: "shop".into(),
+        quota: Some(500 << 30),
+        max_volumes: Some(100),
+        provisioned: 120 << 30,
+        volumes: 6,
+        used: 41 << 30,
+    };
+    let limits =
+        UpdateProject { quota: Some(project.quota), max_volumes: Some(project.max_volumes) };
     let mut examples = vec![
+        example("updateProject").with("name", "shop").sends(&limits).gets(&project),
+        example("listProjects").gets(&page(project)),
         example("createToken")
             .sends(&CreateToken { name: name.clone(), role, project: None })
             .gets(&NewToken { name: name.clone(), token: Secret("...".into()) }),

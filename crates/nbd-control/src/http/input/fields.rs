@@ -152,6 +152,16 @@ impl Fields {
         limit
     }
 
+    /// Takes the optional change of a quota's limit. Null removes the limit.
+    pub(crate) fn quota_limit(&mut self, name: &str) -> Option<Option<u64>> {
+        let value = self.left.remove(name)?;
+        let limit = value.as_u64().or_else(|| value.as_f64().and_then(whole));
+        if limit.is_none() && !value.is_null() {
+            self.reject(&pointer(&[name]), "must be a whole number, or null for no limit");
+        }
+        Some(limit)
+    }
+
     /// Takes the optional volume size.
     pub(crate) fn size(&mut self) -> Option<u64> {
         self.size_named("size")
