@@ -188,6 +188,18 @@ fn a_removed_volume_returns_with_its_base_snapshots() {
 }
 
 #[test]
+fn a_quota_refuses_only_new_volumes() {
+    let cluster = Cluster::start();
+    let control = cluster.control();
+    let plugin = Plugin::start(&cluster, &control, &[]);
+    let set = || control.send("PATCH", "/api/v1/projects/docker", &[], r#"{"max_volumes": 1}"#);
+    wait_until("the quota", || set().status == 200);
+    plugin.call("Create", "db").unwrap();
+    plugin.call("Create", "db").unwrap();
+    is_refused(plugin.call("Create", "more"), "quota of 1 volume and has 1");
+}
+
+#[test]
 fn an_outage_hides_no_volume_from_docker() {
     let mut cluster = Cluster::builder().shards(&[&["a"], &["b"]]).start();
     let mut control = cluster.control();

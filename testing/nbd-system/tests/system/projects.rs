@@ -1,6 +1,7 @@
 //! Projects and access rules. `shop` owns the volumes, and `billing` is its neighbour.
 
 mod certificates;
+mod quotas;
 mod restore;
 mod tokens;
 

@@ -107,6 +107,24 @@ fn each_deleted_claim_returns_whole() {
 }
 
 #[test]
+fn a_quota_refuses_claims_until_one_is_deleted() {
+    let site = Site::keeping("1h");
+    let driver = site.driver();
+    let set = || site.control.send("PATCH", "/api/v1/projects/kubernetes", &[], "{}");
+    wait_until("the format level of quotas", || set().status == 200);
+    site.run("project set kubernetes --quota 20MiB", 0);
+    let (first, second) = (claim("first", 16 * MIB), claim("second", 16 * MIB));
+    let volume = driver.create(&first).unwrap().volume_id;
+    let (code, facts) = (Code::ResourceExhausted, "quota of 20MiB and uses 16MiB");
+    assert_refused(driver.create(&second), code, facts);
+    assert_refused(driver.create(&clone_of(&volume, claim("clone", 0))), code, facts);
+    assert_refused(driver.expand(&volume, 32 * MIB), code, facts);
+    driver.create(&first).unwrap();
+    driver.delete(&volume).unwrap();
+    driver.create(&second).unwrap();
+}
+
+#[test]
 fn a_kept_claim_rests_until_its_undelete() {
     let site = Site::keeping("1h");
     let driver = site.driver();
