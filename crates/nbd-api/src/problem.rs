@@ -51,7 +51,7 @@ pub enum ProblemType {
     /// 409: the request needs a higher format level.
     #[serde(rename = "/problems/upgrade-required")]
     UpgradeRequired,
-    /// 409: the limit on volumes or snapshots is reached.
+    /// 409: a project's quota, or the limit on volumes or snapshots, is reached.
     #[serde(rename = "/problems/limit-reached")]
     LimitReached,
     /// 409: the current state does not allow the request.
