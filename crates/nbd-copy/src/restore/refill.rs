@@ -95,8 +95,12 @@ impl<'a> Refill<'a> {
             cluster.delete_snapshot(&self.present, true).await?;
         }
         if self.present.size != size {
-            self.has_changed = true;
-            self.writer.resize(size, Some(self.present.size)).await?;
+            let resized = self.writer.resize(size, Some(self.present.size)).await;
+            // After the refusal of a quota, the volume must open again, also without a snapshot.
+            let is_refused = resized.as_ref().is_err_and(|failure| failure.kind() == Conflict)
+                && self.writer.confirm().await.is_ok_and(|it| it.volume.size == self.present.size);
+            self.has_changed |= !is_refused;
+            resized?;
         }
         for ranges in &steps {
             let comparison = self.comparison(&source);
