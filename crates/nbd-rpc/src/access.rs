@@ -25,7 +25,7 @@ use crate::{CallRefusal, RecentWarnings};
 
 /// The roles that may call a method, or all methods of a service. The first match counts. Only
 /// nodes may call what is not listed.
-pub const RULES: [(&str, &[Role]); 25] = [
+pub const RULES: [(&str, &[Role]); 27] = [
     ("RaftTransport", &[Node]),
     ("Chunks", &[Node]),
     ("Session", FRONT_ENDS),

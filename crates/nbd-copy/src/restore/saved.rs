@@ -58,6 +58,10 @@ impl SavedVolume {
     /// Drops the labels that the restored volume must not inherit. With a name, it becomes a copy.
     pub(super) fn prepare(&mut self, copy_name: Option<&str>) {
         self.settings.labels.retain(|label, _| !is_copy_record(label));
+        // Earlier releases stored and ignored an age that the cluster now refuses.
+        let is_valid =
+            |label: &str, age: &str| !CopyKind::is_max_age(label) || parse_age(age).is_some();
+        self.settings.labels.retain(|label, value| is_valid(label, value));
         if let Some(name) = copy_name {
             (self.name, self.is_copy) = (name.to_owned(), true);
             self.settings.labels.retain(|label, _| !label.starts_with(RULE_PREFIX));
@@ -170,16 +174,6 @@ pub(super) async fn selected(
         None => in_directory(options)?,
     };
     for saved in &mut volumes {
-        saved.settings.labels.retain(|label, _| !is_copy_record(label));
-        // Earlier releases stored and ignored an age that the cluster now refuses.
-        saved
-            .settings
-            .labels
-            .retain(|it, age| !CopyKind::is_max_age(it) || parse_age(age).is_some());
-        if let Some(name) = options.new_name.as_ref().filter(|name| **name != saved.name) {
-            (saved.name, saved.is_copy) = (name.clone(), true);
-            saved.settings.labels.retain(|label, _| !label.starts_with(RULE_PREFIX));
-        }
         let copy_name = options.new_name.as_deref().filter(|name| *name != saved.name);
         saved.prepare(copy_name);
     }
