@@ -106,7 +106,10 @@ impl Jobs {
         for other in self.overlapping(job) {
             others.push((other.labels.clone(), retention(other)?));
         }
-        Ok(JobRules { labels: job.labels.clone(), keep: retention(job)?, others })
+        // The default age suits daily backups, and would raise a false alarm for rarer ones.
+        let hours = period(job).as_hours();
+        let max_age = (hours > 24).then(|| format!("{}h", 2 * hours));
+        Ok(JobRules { max_age, labels: job.labels.clone(), keep: retention(job)?, others })
     }
 
     /// Returns the settings that the job had before.

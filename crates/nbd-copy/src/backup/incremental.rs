@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use nbd_api::{LAST_BACKUP_LABEL, Labels, UpdateVolume, Volume, VolumeSettings};
+use nbd_api::{CopyKind, LAST_BACKUP_LABEL, Labels, UpdateVolume, Volume, VolumeSettings};
 use nbd_api_client::{RETRY_DELAY, requests};
 use nbd_backup::store::StoreErrorKind;
 use nbd_backup::{
@@ -393,6 +393,11 @@ impl Run<'_> {
         let mut update = UpdateVolume::default();
         if !backup.chosen || live.last_backup < Some(time) {
             update.labels.insert(LAST_BACKUP_LABEL.to_owned(), Some(format!("{time:.0}")));
+        }
+        let age_label = CopyKind::Backup.max_age_label();
+        let age = self.shared.job.and_then(|job| job.max_age.clone());
+        if age.is_some() && !volume.labels.contains_key(age_label) {
+            update.labels.insert(age_label.to_owned(), age);
         }
         // The original still existed. This copy must not take its place after its deletion either.
         // Without the whole list, a later run decides.

@@ -15,6 +15,8 @@ use crate::{Call, Failure, ManagedCluster};
 pub struct JobRules {
     pub labels: Labels,
     pub keep: PruneOptions,
+    /// Becomes the maximum age of the backups of each volume that has none.
+    pub max_age: Option<String>,
     /// The same of the repository's other jobs. No job deletes a backup that another keeps.
     pub others: Vec<(Labels, PruneOptions)>,
 }
