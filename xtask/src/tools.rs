@@ -59,7 +59,7 @@ const TOOLS: [Tool; 22] = [
 const PYTHON: Tool = tool("python3", "python3-venv");
 
 /// The further programs of the long tier.
-const LONG: [Tool; 7] = [
+const LONG: [Tool; 8] = [
     PYTHON,
     // For the web console.
     tool("chromium", "chromium"),
@@ -70,6 +70,8 @@ const LONG: [Tool; 7] = [
     tool("bwrap", "bubblewrap"),
     // Kills a command at a chosen write.
     tool("strace", "strace"),
+    // Receives notifications by mail.
+    tool("/usr/lib/python3/dist-packages/aiosmtpd", "python3-aiosmtpd"),
 ];
 
 /// The programs of the machines in the operations test, beyond those of a minimal Debian system.

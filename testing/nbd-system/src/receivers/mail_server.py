@@ -1,0 +1,49 @@
+"""Runs aiosmtpd until standard input ends. Prints the port, and then each mail as JSON.
+
+With a certificate and a key as arguments, it requires STARTTLS and a password.
+"""
+
+import asyncio
+import email.policy
+import json
+import ssl
+import sys
+
+from aiosmtpd.smtp import SMTP
+
+
+class Printer:
+    async def handle_RCPT(self, _server, _session, envelope, address, _options):
+        if address.startswith("nobody@"):
+            return "550 private-answer"
+        envelope.rcpt_tos.append(address)
+        return "250 OK"
+
+    async def handle_DATA(self, _server, _session, envelope):
+        mail = email.message_from_bytes(envelope.content, policy=email.policy.default)
+        print(json.dumps([" ".join(envelope.rcpt_tos), mail.items(), mail.get_content()]))
+        return "250 OK"
+
+
+def session():
+    tls = None
+    if sys.argv[1:]:
+        tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        tls.load_cert_chain(*sys.argv[1:])
+    return SMTP(
+        Printer(),
+        hostname="localhost",
+        tls_context=tls,
+        require_starttls=bool(tls),
+        auth_required=bool(tls),
+        auth_callback=lambda _, *login: login == (b"me", b"p@ss"),
+    )
+
+
+async def main():
+    server = await asyncio.get_running_loop().create_server(session, "127.0.0.1", 0)
+    print(server.sockets[0].getsockname()[1])
+    await asyncio.to_thread(sys.stdin.read)
+
+
+asyncio.run(main())
