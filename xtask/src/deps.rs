@@ -48,7 +48,8 @@ const IMPURE: [&str; 4] = ["tokio", "tonic", "axum", "clap"];
 const UNTYPED_ERRORS: &str = "anyhow";
 
 /// Crates that only one member may depend on: (crate, member, reason).
-const RESTRICTED: [(&str, &str, &str); 6] = [
+const RESTRICTED: [(&str, &str, &str); 7] = [
+    ("lettre", "nbd-notify", "its errors quote the server, which one crate keeps from users"),
     ("rustls", "nbd-tls", "one crate decides how peers are verified"),
     ("tokio-rustls", "nbd-tls", "its streams ignore revocations; use nbd_tls::Stream"),
     ("rcgen", "nbd-ca", "one crate signs certificates, and records them for revocation"),
