@@ -17,6 +17,7 @@ use jiff::Timestamp;
 pub use location::Location;
 pub use remote::{looks_remote, refuse_remote};
 pub use s3::{PortableSettings, portable_settings};
+pub use s3::web_proxy;
 
 /// Objects by path. A path is relative to the repository, and `/` separates its parts.
 ///

@@ -34,6 +34,7 @@ pub(crate) mod own_calls;
 mod placement;
 mod problem;
 mod projects;
+mod receivers;
 mod reference;
 mod repositories;
 mod restart;
@@ -79,6 +80,10 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(upgrade::get, upgrade::raise))
         .routes(routes!(tls::get))
         .routes(routes!(events::list))
+        .routes(routes!(receivers::list, receivers::add))
+        .routes(routes!(receivers::remove))
+        .routes(routes!(receivers::test))
+        .routes(routes!(receivers::pause))
         .routes(routes!(history::cluster))
         .routes(routes!(history::capacity))
         .routes(routes!(support_bundle::get))

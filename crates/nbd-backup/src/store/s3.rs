@@ -35,6 +35,7 @@ use reqwest::StatusCode;
 use reqwest::header::{HeaderMap, HeaderValue};
 
 pub use self::portable::{PortableSettings, portable_settings};
+pub use self::proxy::web_proxy;
 pub(super) use self::settings::Settings;
 use self::transport::{RequestedBytes, Transport};
 pub(super) use self::variables::Variables;

@@ -33,6 +33,7 @@ use crate::limits::RETRY_AFTER_S;
         (name = "shards", description = "Parts of the cluster, and their replicas."),
         (name = "nodes", description = "The processes that hold replicas."),
         (name = "backups", description = "Repositories, their backups, and restores."),
+        (name = "notifications", description = "The receivers that are told of problems."),
         (name = "operations", description = "Long-running operations."),
     ),
 )]

@@ -4,6 +4,7 @@
 mod access;
 mod jobs;
 mod repositories;
+mod receivers;
 
 use nbd_api::operation::ProgressUnit;
 use nbd_api::restart::{
@@ -667,6 +668,7 @@ pub(super) fn examples() -> Vec<Example> {
     ];
     examples.extend(access::examples());
     examples.extend(jobs::examples());
+    examples.extend(receivers::examples());
     examples.extend(snapshot_examples());
     examples.extend(repositories::examples());
     examples.extend(placement_examples());

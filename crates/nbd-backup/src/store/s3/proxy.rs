@@ -42,11 +42,16 @@ impl Proxy {
                 Ok(Self { url, variable: value.source })
             }
             _ => Err(value.invalid(
-                "must be a URL such as http://proxy.example.com:3128; correct it, or add the S3 \
+                "must be a URL such as http://proxy.example.com:3128; correct it, or add the \
                  server to NO_PROXY",
             )),
         }
     }
+}
+
+/// The proxy that the environment names for `server`, so that other requests obey the same rules.
+pub fn web_proxy(server: &Url) -> Result<Option<Url>, StoreError> {
+    Ok(Proxy::find(Variables(&|name| std::env::var_os(name)), server)?.map(|proxy| proxy.url))
 }
 
 fn is_listed(server: &Url, list: &str) -> bool {

@@ -1,0 +1,96 @@
+//! Keeps the journal in shard 0, or in memory while that is impossible.
+
+use nbd_notify::{Journal, Problem};
+use nbd_rpc::v1::Event;
+use tracing::debug;
+
+use super::{Notifications, has_receivers};
+use crate::service::state::Api;
+
+/// The journal of a control API that sends by itself.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Unsaved {
+    /// The stored journal from which `own` was copied.
+    base: Journal,
+    own: Journal,
+}
+
+/// The revisions of one journal mean nothing in the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    Stored,
+    Memory,
+}
+
+pub(super) fn read<T>(api: &Api, look: impl FnOnce(&Journal, Place) -> T) -> T {
+    match &*api.notifications.unsaved.lock() {
+        Some(unsaved) => look(&unsaved.own, Place::Memory),
+        None => look(&api.stored::<Notifications>().journal, Place::Stored),
+    }
+}
+
+pub(super) fn place(api: &Api) -> Place {
+    read(api, |_, place| place)
+}
+
+/// Never fails, because a message must also get out if shard 0 has no leader or no space.
+pub(super) async fn change(api: &Api, edit: impl Fn(&mut Journal) + Send + Sync) {
+    let base = read(api, |journal, _| journal.clone());
+    let mut own = base.clone();
+    edit(&mut own);
+    if own == base || (place(api) == Place::Stored && store(api, &edit).await) {
+        return;
+    }
+    if has_receivers(api) {
+        let mut unsaved = api.notifications.unsaved.lock();
+        edit(&mut unsaved.get_or_insert_with(|| Unsaved { own: base.clone(), base }).own);
+    }
+}
+
+/// Returns to the stored journal, if that can be written again.
+pub(super) async fn save(api: &Api) {
+    let unsaved = api.notifications.unsaved.lock().clone();
+    let Some(saved) = unsaved else { return };
+    if store(api, |journal| journal.merge(&saved.base, &saved.own)).await {
+        api.notifications.unsaved.lock().take_if(|unsaved| *unsaved == saved);
+    }
+}
+
+/// Returns whether it has succeeded. Only one write makes a given change, so its event is unique.
+async fn store(api: &Api, edit: impl Fn(&mut Journal) + Send + Sync) -> bool {
+    if !api.peers.has_leader() {
+        return false;
+    }
+    let write = api.change_stored(|record: &mut Notifications| {
+        let before = record.journal.clone();
+        edit(&mut record.journal);
+        Ok((before, record.journal.clone()))
+    });
+    match write.await {
+        Ok((before, after)) => {
+            record_events(api, &before, &after);
+            true
+        }
+        Err(error) => {
+            debug!(?error, "cannot store the state of notifications");
+            false
+        }
+    }
+}
+
+fn record_events(api: &Api, before: &Journal, after: &Journal) {
+    let record = |problem: &Problem, event: Event| {
+        api.record_as(String::new(), event.of_node(problem.id.node.as_deref().unwrap_or_default()));
+    };
+    for problem in before.open().filter(|it| lacks_warning(after, it)) {
+        record(problem, Event::new("warning_ended", format!("ended: {}", problem.message)));
+    }
+    for problem in after.open().filter(|it| lacks_warning(before, it)) {
+        record(problem, Event::new("warning_began", &problem.message).warning());
+    }
+}
+
+/// Nodes already record what changes the status of a shard.
+fn lacks_warning(journal: &Journal, Problem { id, count, .. }: &Problem) -> bool {
+    !id.is_status() && !journal.open().any(|open| open.id == *id && open.count >= *count)
+}

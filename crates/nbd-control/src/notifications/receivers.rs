@@ -1,0 +1,115 @@
+//! Adds, lists, tests and removes receivers.
+
+use nbd_api::Timestamp;
+use nbd_api::receiver::{AddReceiver, Delivery, Receiver, Receivers};
+use nbd_model::cluster_map::RECORD_BYTES_MAX;
+use nbd_notify::{Destination, Journal, Message};
+use nbd_rpc::v1::Event;
+
+use super::{ATTEMPTS_TOPIC, Attempts, Notifications, StoredReceiver, journal, purpose, sending};
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
+use crate::service::state::Api;
+
+const RECEIVERS_MAX: usize = 16;
+
+/// What a record has left beside a full journal and its small fields.
+const RECEIVERS_BYTES_MAX: usize = RECORD_BYTES_MAX - Journal::BYTES_MAX - 1024;
+
+pub(crate) async fn add(api: &Scope, mut settings: AddReceiver) -> Result<Receiver, ErrorResponse> {
+    let destination = Destination::new(&settings)
+        .map_err(|error| ErrorResponse::invalid(&format!("/{}", error.field), error.detail))?;
+    settings.format = Some(destination.format());
+    let (name, purpose) = (&settings.name, purpose(&settings.name));
+    let public = Receiver {
+        name: name.clone(),
+        server: destination.server(),
+        format: destination.format(),
+        to: settings.to.clone(),
+        heartbeat_seconds: settings.heartbeat_seconds,
+        last_delivery: None,
+    };
+    let new = StoredReceiver { public, settings: api.seal(&purpose, &settings)? };
+    let is_new = api.change_stored(|record: &mut Notifications| {
+        if let Some(old) = record.receivers.get(name) {
+            if api.unseal::<AddReceiver>(&purpose, &old.settings)? == settings {
+                return Ok(false);
+            }
+            return Err(ErrorResponse::conflict(format!(
+                "the receiver {name} exists with other settings: run `nbdctl notify rm {name}`"
+            )));
+        }
+        record.receivers.insert(name.clone(), new.clone());
+        record.journal.add_receiver(name);
+        check_room(record).map(|()| true)
+    });
+    if is_new.await? {
+        api.record(Event::new("receiver_added", format!("added the receiver {name}")));
+    }
+    Ok(new.public)
+}
+
+fn check_room(record: &Notifications) -> Result<(), ErrorResponse> {
+    let bytes = serde_json::to_vec(&record.receivers).map_or(usize::MAX, |json| json.len());
+    if record.receivers.len() > RECEIVERS_MAX || bytes > RECEIVERS_BYTES_MAX {
+        return Err(ErrorResponse::conflict(format!(
+            "a cluster has room for {RECEIVERS_MAX} receivers, with {RECEIVERS_BYTES_MAX} bytes of \
+             settings in total: remove one with `nbdctl notify rm`"
+        )));
+    }
+    Ok(())
+}
+
+pub(crate) fn list(api: &Api) -> Receivers {
+    let record = api.stored::<Notifications>();
+    let notes = api.peers.notes::<Attempts>(ATTEMPTS_TOPIC);
+    let last_delivery = |name: &str| {
+        let noted = journal::read(api, |journal, _| journal.delivery(name).cloned())?;
+        // The journal decides whether it works, because the clocks of the senders may differ.
+        let attempts = notes.iter().filter_map(|(_, attempts)| attempts.get(name));
+        let alike = attempts.filter(|it| it.error.is_some() == noted.error.is_some());
+        alike.chain([&noted]).max_by_key(|it| it.time).cloned()
+    };
+    let view = |StoredReceiver { public, .. }: &StoredReceiver| Receiver {
+        last_delivery: last_delivery(&public.name),
+        ..public.clone()
+    };
+    Receivers { items: record.receivers.values().map(view).collect(), paused_until: record.pause() }
+}
+
+pub(crate) async fn remove(api: &Scope, name: &str) -> Result<(), ErrorResponse> {
+    api.change_stored(|record: &mut Notifications| {
+        record.journal.remove_receiver(name);
+        record.receivers.remove(name).map(drop).ok_or_else(unknown)
+    })
+    .await?;
+    api.record(Event::new("receiver_removed", format!("removed the receiver {name}")));
+    Ok(())
+}
+
+pub(crate) async fn test(api: &Api, name: &str) -> Result<Delivery, ErrorResponse> {
+    let record = api.stored::<Notifications>();
+    let receiver = record.receivers.get(name).ok_or_else(unknown)?;
+    Ok(sending::deliver(api, receiver, &Message::test()).await)
+}
+
+/// `None` ends a pause.
+pub(crate) async fn pause(api: &Scope, end: Option<Timestamp>) -> Result<Receivers, ErrorResponse> {
+    let change = api.change_stored(|record: &mut Notifications| {
+        let was_paused = record.pause().is_some();
+        record.paused_until = end;
+        Ok(was_paused)
+    });
+    let was_paused = change.await?;
+    if let Some(end) = end {
+        let message = format!("paused notifications until {end:.0}");
+        api.record(Event::new("notifications_paused", message));
+    } else if was_paused {
+        api.record(Event::new("notifications_resumed", "resumed notifications"));
+    }
+    Ok(Receivers { paused_until: end, ..list(api) })
+}
+
+fn unknown() -> ErrorResponse {
+    ErrorResponse::not_found("no receiver has this name: see `nbdctl notify list`")
+}

@@ -1,0 +1,153 @@
+//! Sends what is due. Each receiver has its own task and lease, so a slow one delays no other.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_api::Timestamp;
+use nbd_api::receiver::{AddReceiver, Delivery};
+use nbd_notify::{Destination, FindProxy, Message};
+use nbd_service::tasks::TaskSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::warn;
+
+use super::journal::{self, Place};
+use super::{ATTEMPTS_TOPIC, Notifications, StoredReceiver, purpose};
+use crate::service::peers::Lease;
+use crate::service::state::Api;
+
+/// The time between two looks at the record.
+const TICK: Duration = Duration::from_millis(500);
+
+/// A process that has just started waits this long for a leader, before it sends by itself.
+const START_PATIENCE: Duration = Duration::from_secs(10);
+
+/// The pauses after failures. Other control APIs try in the meantime.
+const RETRY_MIN: Duration = Duration::from_secs(5);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+pub(super) async fn run(api: &Arc<Api>) {
+    let _ = timeout(START_PATIENCE, until(|| api.peers.has_leader())).await;
+    let (mut tasks, mut served) = (TaskSet::<String>::new(), BTreeSet::new());
+    loop {
+        for (name, receiver) in &api.stored::<Notifications>().receivers {
+            if served.insert(name.clone()) {
+                tasks.spawn(serve(Arc::clone(api), receiver.clone()));
+            }
+        }
+        tokio::select! {
+            Some(Ok(name)) = tasks.join_next() => { served.remove(&name); }
+            () = sleep(TICK) => {}
+        }
+    }
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
+        sleep(TICK).await;
+    }
+}
+
+/// Returns the receiver's name, once it is removed or replaced.
+async fn serve(api: Arc<Api>, receiver: StoredReceiver) -> String {
+    let name = &receiver.public.name;
+    let work = async {
+        match receiver.public.heartbeat_seconds {
+            Some(seconds) => send_heartbeats(&api, &receiver, Duration::from_secs(seconds)).await,
+            None => send_problems(&api, &receiver).await,
+        }
+    };
+    tokio::select! {
+        biased;
+        () = until(|| api.stored::<Notifications>().receivers.get(name) != Some(&receiver)) => {}
+        () = work => {}
+    }
+    api.notifications.attempts.lock().remove(name);
+    name.clone()
+}
+
+async fn send_problems(api: &Api, receiver: &StoredReceiver) {
+    let (name, mut pause) = (&receiver.public.name, RETRY_MIN);
+    loop {
+        until(|| due(api, name).is_some()).await;
+        let lease = lease(api, name);
+        await_turn(api, &lease).await;
+        // The previous holder may have sent it.
+        let Some((message, place)) = due(api, name) else { continue };
+        let delivery = attempt(api, receiver, &message).await;
+        // Otherwise the message is sent again, which is better than skipping another.
+        if place == Place::Stored || journal::place(api) == Place::Memory {
+            journal::change(api, |journal| journal.note(name, &message, &delivery)).await;
+        }
+        drop(lease);
+        let has_failed = delivery.error.is_some();
+        sleep(if has_failed { pause } else { TICK }).await;
+        pause = if has_failed { RETRY_MAX.min(pause * 2) } else { RETRY_MIN };
+    }
+}
+
+fn due(api: &Api, name: &str) -> Option<(Message, Place)> {
+    if api.stored::<Notifications>().pause().is_some() {
+        return None;
+    }
+    journal::read(api, |journal, place| {
+        let message = journal.message(name, &api.notifications.latest.lock(), Timestamp::now());
+        Some((message?, place))
+    })
+}
+
+async fn send_heartbeats(api: &Api, receiver: &StoredReceiver, interval: Duration) {
+    loop {
+        let lease = lease(api, &receiver.public.name);
+        loop {
+            await_turn(api, &lease).await;
+            let next = Instant::now() + interval;
+            if deliver(api, receiver, &Message::heartbeat()).await.error.is_some() {
+                break;
+            }
+            sleep_until(next).await;
+        }
+        drop(lease);
+        sleep((interval / 4).clamp(RETRY_MIN, RETRY_MAX)).await;
+    }
+}
+
+fn lease(api: &Api, name: &str) -> Lease {
+    api.peers.lease(&format!("receiver {name}"))
+}
+
+/// Waits for the lease, as long as there is a leader that can grant it.
+async fn await_turn(api: &Api, lease: &Lease) {
+    tokio::select! {
+        () = lease.acquired() => {}
+        () = until(|| !api.peers.has_leader()) => {}
+    }
+}
+
+/// Sends a test or a heartbeat, and notes the result.
+pub(super) async fn deliver(api: &Api, receiver: &StoredReceiver, message: &Message) -> Delivery {
+    let delivery = attempt(api, receiver, message).await;
+    journal::change(api, |journal| journal.note(&receiver.public.name, message, &delivery)).await;
+    delivery
+}
+
+async fn attempt(api: &Api, receiver: &StoredReceiver, message: &Message) -> Delivery {
+    let (name, error) = (&receiver.public.name, send(api, receiver, message).await.err());
+    let delivery = Delivery { time: Timestamp::now(), error };
+    let mut attempts = api.notifications.attempts.lock();
+    let previous = attempts.insert(name.clone(), delivery.clone()).and_then(|it| it.error);
+    api.peers.publish(ATTEMPTS_TOPIC, &*attempts);
+    if let Some(error) = delivery.error.as_ref().filter(|_| delivery.error != previous) {
+        warn!(receiver = %name, %error, "cannot send a notification");
+    }
+    delivery
+}
+
+async fn send(api: &Api, receiver: &StoredReceiver, message: &Message) -> Result<(), String> {
+    let settings = api.unseal::<AddReceiver>(&purpose(&receiver.public.name), &receiver.settings);
+    let settings = settings.map_err(|error| error.problem().detail.clone())?;
+    let destination = Destination::new(&settings).map_err(|error| error.to_string())?;
+    let cluster = api.cluster.config().name().to_string();
+    let proxy: FindProxy = |url| nbd_backup::store::web_proxy(url).map_err(|it| it.to_string());
+    destination.send(&cluster, message, proxy).await
+}

@@ -1,0 +1,42 @@
+//! Samples health, and writes the beginning and end of problems into the journal.
+
+use std::time::Duration;
+
+use nbd_api::Timestamp;
+use nbd_notify::Tracker;
+use tokio::time::{Instant, sleep};
+
+use super::{has_receivers, journal};
+use crate::service::state::Api;
+
+/// How long a problem must last. A restart or an election takes less.
+const DELAY: Duration = Duration::from_secs(30);
+
+/// Replaces [`DELAY`] in a test build. Other builds ignore the variable.
+const DELAY_VARIABLE: &str = "NBD_TRIAL_NOTIFY_SECONDS";
+
+fn delay() -> Duration {
+    let seconds = std::env::var(DELAY_VARIABLE).ok().filter(|_| nbd_planted::HAS_TRIAL_LEVEL);
+    seconds.and_then(|it| it.parse().ok()).map_or(DELAY, Duration::from_secs)
+}
+
+pub(super) async fn run(api: &Api) {
+    let (lease, delay) = (api.peers.lease("health"), delay());
+    let mut tracker = Tracker::new(delay);
+    loop {
+        sleep(if has_receivers(api) { delay / 10 } else { delay / 3 }).await;
+        journal::save(api).await;
+        // All watch, so that the loss of the holder delays no message. Mere events can wait.
+        if !has_receivers(api) && !lease.is_held() {
+            tracker = Tracker::new(delay);
+            continue;
+        }
+        let now = Instant::now().into_std();
+        let health = api.cluster_health().await;
+        let changes = journal::read(api, |journal, _| tracker.observe(&health, journal, now));
+        *api.notifications.latest.lock() = tracker.latest();
+        if let Some(changes) = changes.filter(|_| lease.is_held() || !api.peers.has_leader()) {
+            journal::change(api, |journal| journal.apply(&changes, Timestamp::now())).await;
+        }
+    }
+}
