@@ -10,6 +10,7 @@
 //! - `qemu_disk` prints the settings of a disk for a virtual machine.
 //! - `events` and `df` show what has happened, and what uses the space.
 //! - `balancer` lists the load balancers.
+//! - `notify` manages the receivers that are told of problems.
 //! - `tls` shows which processes and clients use TLS.
 //! - `support_bundle` collects what the control API knows in an archive.
 //! - `replica` calls one replica directly, without a control API.
@@ -44,6 +45,7 @@ pub(crate) mod internal;
 pub(crate) mod invite;
 pub(crate) mod mirror;
 pub(crate) mod node;
+pub(crate) mod notify;
 pub(crate) mod operation;
 pub(crate) mod probe;
 pub(crate) mod program;

@@ -43,6 +43,7 @@ use self::commands::program::Service;
 use self::commands::{
     aliases, attach, backup, balancer, ca, cluster, completions, df, events, export, health,
     import, internal, invite, mirror, node, operation, probe, program, project, qemu_disk, recover,
+    import, internal, invite, mirror, node, notify, operation, probe, program, qemu_disk, recover,
     replica, repo, restore, session, setup, shard, snapshot, support_bundle, tls, token, top, up,
     volume,
 };
@@ -105,7 +106,10 @@ enum Command {
     Operation(operation::Args),
     /// Show the health of the cluster.
     #[command(after_help = health::HELP, alias = "status")]
-    Health(api::WaitFlags),
+    Health(health::Args),
+    /// Report problems by webhook, chat or mail.
+    #[command(after_help = notify::HELP, alias = "notifications")]
+    Notify(notify::Args),
     /// Show the activity of volumes and shards.
     #[command(after_help = top::HELP, alias = "stats")]
     Top(top::Args),
@@ -280,7 +284,8 @@ fn main() -> ExitCode {
         Command::Cluster(args) => cluster::run(args, &api_flags),
         Command::Tls(args) => tls::run(&args, &api_flags),
         Command::Operation(args) => operation::run(args, &api_flags),
-        Command::Health(wait) => health::run(wait, &api_flags),
+        Command::Health(args) => health::run(args, &api_flags),
+        Command::Notify(args) => notify::run(args, &api_flags),
         Command::Events(args) => events::run(&args, &api_flags),
         Command::Df => df::run(&api_flags),
         Command::SupportBundle(args) => support_bundle::run(&args, &api_flags),

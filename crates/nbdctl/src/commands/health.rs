@@ -15,25 +15,37 @@ use crate::output::{Cell, Column, CommandContext, Output};
 const COPIES_SHOWN_MAX: usize = 10;
 
 pub(crate) const HELP: &str = "\
-Warnings name causes, such as a slow disk, a broken link or a wrong clock. They do not change the
-exit code. Mere advice on a healthy cluster appears only on a terminal.
+Warnings name causes, such as a slow disk, a broken link or a wrong clock. They change the exit
+code only with --strict. Mere advice on a healthy cluster appears only on a terminal.
 
 Examples:
   nbdctl health
   nbdctl health --wait --timeout 10m
   nbdctl health --output json | jq -r .status
-  nbdctl health > /dev/null || echo 'cluster is unhealthy'
+  nbdctl health --strict > /dev/null || echo 'cluster is unhealthy'
 
 Exit codes:
   0  healthy
-  1  degraded: all shards are available, but a replica is missing, lagging or out of space
+  1  degraded: all shards are available, but a replica is missing, lagging or out of space;
+     with --strict, also a warning
   4  down: a shard is unavailable, or the control API is unreachable
 `nbdctl --help` lists the other codes.";
 
+/// Flags of `nbdctl health`.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct Args {
+    /// Fail on warnings too.
+    #[arg(long)]
+    strict: bool,
+
+    #[command(flatten)]
+    wait: WaitFlags,
+}
+
 /// Prints the health of the cluster. The exit code reflects the status.
-pub(crate) fn run(wait: WaitFlags, api_flags: &ApiFlags) -> Result<(), Failure> {
+pub(crate) fn run(Args { strict, wait }: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
-    let response = wait.send(&context.client, &requests::health(), obstacle)?;
+    let response = wait.send(&context.client, &requests::health(), |it| obstacle(it, strict))?;
     let health = response.value()?;
     if context.out.is_json() {
         context.out.print_response(&response, |_, _| String::new())?;
@@ -57,17 +69,20 @@ pub(crate) fn run(wait: WaitFlags, api_flags: &ApiFlags) -> Result<(), Failure> 
         }
     }
     match health.status {
+        HealthStatus::Ok if strict && !health.warnings.is_empty() => Err(Failure::silent(FAILED)),
         HealthStatus::Ok => Ok(()),
         HealthStatus::Degraded => Err(Failure::silent(FAILED)),
         HealthStatus::Down => Err(Failure::silent(UNAVAILABLE)),
     }
 }
 
-fn obstacle(health: ClusterHealth) -> Option<String> {
+fn obstacle(health: ClusterHealth, strict: bool) -> Option<String> {
+    if health.status == HealthStatus::Ok {
+        return health.warnings.into_iter().next().filter(|_| strict).map(|it| it.message);
+    }
     let mut sick = health.shards.into_iter().filter(|it| it.status != HealthStatus::Ok);
     let reason = sick.find_map(|it| Some(format!("shard {}: {}", it.shard, it.reason?)));
-    let reason = reason.unwrap_or_else(|| "the cluster is not healthy".to_owned());
-    (health.status != HealthStatus::Ok).then_some(reason)
+    Some(reason.unwrap_or_else(|| "the cluster is not healthy".to_owned()))
 }
 
 fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
