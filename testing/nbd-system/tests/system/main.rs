@@ -18,6 +18,7 @@ mod kernel;
 mod lifecycle;
 mod limits;
 mod mirror;
+mod notifications;
 mod projects;
 mod replication;
 mod scenarios;

@@ -1,0 +1,163 @@
+//! Control APIs that report to webhooks and mail servers on loopback.
+
+mod long;
+
+use std::fs;
+use std::process::Command;
+
+use nbd_system::receivers::{ANSWER_BODY, Answer, Webhook};
+use nbd_testkit::{Cluster, ClusterBuilder, wait_until};
+
+use crate::control::api::wait_for;
+use crate::tls::https::flag;
+use crate::views::{Operator, assert_shows};
+
+/// One node, whose problems are reported after 2 s.
+fn builder() -> ClusterBuilder {
+    let builder = Cluster::builder().replicas(1).name("prod");
+    builder.environment("NBD_TRIAL_NOTIFY_SECONDS", "2").environment("no_proxy", "127.0.0.1")
+}
+
+fn start(builder: ClusterBuilder) -> (Cluster, Operator) {
+    let mut cluster = builder.start();
+    let operator = Operator::of(&cluster);
+    cluster.wait_for_map();
+    (cluster, operator)
+}
+
+/// `name` may be followed by flags.
+fn add(operator: &Operator, name: &str) -> Webhook {
+    let webhook = Webhook::start().unwrap();
+    operator.run(&format!("notify add {name} {}", webhook.url("/hush-path")), 0);
+    webhook
+}
+
+/// The warning that [`set_warning`] causes.
+const WARNING: &str = "placement is paused";
+
+fn set_warning(operator: &Operator, is_on: bool) {
+    operator.run(&format!("cluster set --placement {}", if is_on { "paused" } else { "auto" }), 0);
+}
+
+fn wait_for_event(operator: &Operator, kind: &str) -> String {
+    let has_it = |page: &serde_json::Value| page.to_string().contains(WARNING);
+    wait_for(&operator.0, &format!("events?kind={kind}"), has_it).to_string()
+}
+
+#[test]
+fn each_format_gets_a_problem_and_its_end_beside_receivers_that_hang() {
+    let (_cluster, operator) = start(builder());
+    let [silent, endless, json, slack, ntfy] =
+        ["a", "b", "json", "slack --format slack", "ntfy --format ntfy"]
+            .map(|it| add(&operator, it));
+    silent.answer(Answer::Never);
+    endless.answer(Answer::Endless);
+    operator.run("notify test b", 0);
+
+    set_warning(&operator, true);
+    let message = json.inbox.wait_for(WARNING).json();
+    assert!(message["cluster"] == "prod" && message["kind"] == "problem", "{message}");
+    assert_shows(message["text"].as_str().unwrap(), &["volumes", "--placement auto"]);
+    assert!(!operator.run("notify list", 0).contains("failed"), "it has waited for the timeout");
+    assert_eq!(slack.inbox.wait_for(WARNING).json()["mrkdwn"], false);
+    let push = ntfy.inbox.wait_for(WARNING);
+    assert_eq!((push.target.as_str(), push.header("priority")), ("POST /hush-path", Some("4")));
+    assert_eq!(push.header("title"), push.body.lines().next());
+
+    operator.run("health", 0);
+    assert_shows(&operator.run("health --strict --wait --timeout 1s", 1), &[WARNING]);
+    set_warning(&operator, false);
+    json.inbox.wait_for(&format!("Ended: {WARNING}"));
+}
+
+#[test]
+fn a_failing_receiver_is_a_warning_that_shows_no_secret() {
+    let (cluster, operator) = start(builder());
+    let (webhook, file) = (Webhook::start().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    let url = format!("http://me:hush-word@{}/hush-path", webhook.address);
+    fs::write(&file, format!("\u{feff}{url}\r\n")).unwrap();
+    let mut shown = operator.run(&format!("notify add ops {}", flag("url-file", file.path())), 0);
+    shown += &operator.run(&format!("notify add ops {url}"), 0);
+    shown += &operator.run(&format!("notify add ops {url}2"), 3);
+
+    for status in [307, 500] {
+        webhook.answer(Answer::Status(status));
+        shown += &operator.run("notify test ops", 1);
+        assert_shows(&shown, &[&format!("the server answers {status}")]);
+    }
+    operator.wait_for_warnings("receiver", &["receiver_failing"]);
+    for words in ["notify list", "notify list --output json", "health", "events"] {
+        shown += &operator.run(words, 0);
+    }
+    webhook.answer(Answer::Status(200));
+    operator.wait_for_warnings("receiver", &[]);
+
+    for request in webhook.inbox.all() {
+        assert_eq!(request.target, "POST /hush-path");
+        assert_eq!(request.header("authorization"), Some("Basic bWU6aHVzaC13b3Jk"));
+        shown += &request.body;
+    }
+    shown += &operator.0.stderr();
+    assert!(!shown.contains("hush-") && !shown.contains(ANSWER_BODY), "{shown}");
+    let mut grep = Command::new("grep");
+    grep.args(["-rlE", "hush-(word|path)"]).arg(cluster.directory());
+    assert_eq!(String::from_utf8_lossy(&grep.output().unwrap().stdout), "");
+    operator.run("notify rm ops", 0);
+    operator.run("notify test ops", 2);
+}
+
+#[test]
+fn only_an_admin_of_the_cluster_changes_receivers() {
+    let cluster = builder().start();
+    let file = cluster.directory().join("tokens");
+    let tokens = [&["reader", "eye"][..], &["admin", "team", "--project=shop"]].map(|words| {
+        let mut create = nbd_testkit::nbdctl();
+        create.args(["token", "create"]).args(words).arg(flag("file", &file));
+        format!("Bearer {}", String::from_utf8_lossy(&create.output().unwrap().stdout).trim())
+    });
+    let control = cluster.control_with(&[&flag("token-file", &file)]);
+    for token in &tokens {
+        for path in ["receivers", "receivers/ops/test", "notifications/pause"] {
+            let headers = [("Authorization", token.as_str())];
+            assert_eq!(
+                control.send("POST", &format!("/api/v1/{path}"), &headers, "{}").status,
+                403
+            );
+        }
+    }
+}
+
+#[test]
+fn a_pause_holds_back_problems_but_no_heartbeat_or_event() {
+    let (cluster, operator) = start(builder());
+    let _second = cluster.control();
+    set_warning(&operator, true);
+    wait_for_event(&operator, "warning_began");
+
+    assert_shows(&operator.try_run("notify pause 8d").1, &["at most 7 days"]);
+    operator.run("notify pause 2h", 0);
+    let (ops, alive) = (add(&operator, "ops"), add(&operator, "alive --heartbeat 1s"));
+    set_warning(&operator, false);
+    wait_for_event(&operator, "warning_ended");
+    wait_until("heartbeats", || alive.inbox.all().len() >= 3);
+    assert!(ops.inbox.all().is_empty());
+    assert_shows(&operator.run("notify list", 0), &["paused until", "never", "1s ok"]);
+
+    operator.run("notify pause 0", 0);
+    ops.inbox.wait_for(&format!("Ended: {WARNING}"));
+    assert!(alive.inbox.all().iter().all(|it| it.json()["kind"] == "heartbeat"));
+    assert_eq!(wait_for_event(&operator, "warning_began").matches(WARNING).count(), 1);
+}
+
+#[test]
+fn requests_obey_the_proxy_variables() {
+    let (proxy, far) = (Webhook::start().unwrap(), Webhook::start().unwrap());
+    let (_cluster, operator) = start(builder().environment("http_proxy", &proxy.url("")));
+    let url = format!("http://localhost:{}/x", far.address.port());
+    operator.run(&format!("notify add far {url}"), 0);
+    operator.run("notify test far", 0);
+    assert_eq!(proxy.inbox.wait_for("test").target, format!("POST {url}"));
+    let near = add(&operator, "near");
+    operator.run("notify test near", 0);
+    near.inbox.wait_for("test");
+}
