@@ -14,7 +14,8 @@ const SELECTING = "Updates wait while volumes are selected.";
 const byId = (id) => document.getElementById(id);
 
 async function fetchPage(url) {
-  const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const headers = { "cinderblock-refresh": "1" };
+  const response = await fetch(url, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
   return { response, page };
 }
@@ -123,7 +124,10 @@ function followForm(form) {
   const update = async () => {
     const number = ++latest;
     const url = new URL(form.action);
-    for (const [name, value] of new FormData(form)) url.searchParams.set(name, value);
+    for (const [name, value] of new FormData(form)) {
+      // Proxies log addresses.
+      if (!byId(name)?.hasAttribute("data-secret")) url.searchParams.set(name, value);
+    }
     const answer = await fetchPage(url).catch(() => null);
     const command = answer?.page.getElementById("command")?.textContent;
     // The command for earlier values would do something else than the form.

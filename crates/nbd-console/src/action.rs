@@ -7,6 +7,7 @@ use nbd_api::enrolment::InvitationKind;
 
 use crate::form::FormValues;
 use crate::link;
+use crate::upkeep::{self, Upkeep};
 
 const CREATE: &str = "/console/volumes/create";
 const GROW: &str = "/console/volumes/grow";
@@ -88,11 +89,12 @@ pub enum Action {
     CreateToken,
     RemoveToken { name: String },
     Revoke { name: String },
+    Upkeep(Upkeep),
 }
 
 impl Action {
     /// The paths of all actions.
-    pub const PATHS: [&str; 34] = [
+    pub const PATHS: [&str; 45] = [
         CREATE,
         GROW,
         LIMIT,
@@ -127,6 +129,17 @@ impl Action {
         CREATE_TOKEN,
         REMOVE_TOKEN,
         REVOKE,
+        upkeep::RESTORE,
+        upkeep::ADD_JOB,
+        upkeep::RUN_JOB,
+        upkeep::REMOVE_JOB,
+        upkeep::ADD_REPOSITORY,
+        upkeep::REMOVE_REPOSITORY,
+        upkeep::ADD_RECEIVER,
+        upkeep::TEST_RECEIVER,
+        upkeep::REMOVE_RECEIVER,
+        upkeep::PAUSE,
+        upkeep::SET_QUOTA,
     ];
 
     /// The action at `path`. `parameter` gives all values of a name. Returns `None` if the path is
@@ -179,7 +192,7 @@ impl Action {
             CREATE_TOKEN => Self::CreateToken,
             REMOVE_TOKEN => Self::RemoveToken { name: get("name")? },
             REVOKE => Self::Revoke { name: get("name")? },
-            _ => return None,
+            _ => Self::Upkeep(Upkeep::parse(path, get)?),
         })
     }
 
@@ -225,6 +238,7 @@ impl Action {
             Self::CreateToken => CREATE_TOKEN.to_owned(),
             Self::RemoveToken { name } => remove_token_link(name),
             Self::Revoke { name } => revoke_link(name),
+            Self::Upkeep(change) => change.link(),
         }
     }
 
@@ -262,6 +276,7 @@ impl Action {
             Self::Invite { .. } | Self::CreateToken => (link::ACCESS.to_owned(), "granted"),
             Self::RemoveInvitation { .. } => (link::ACCESS.to_owned(), "uninvited"),
             Self::RemoveToken { .. } | Self::Revoke { .. } => (link::ACCESS.to_owned(), "revoked"),
+            Self::Upkeep(change) => change.result(values),
         };
         link::with(&page, &[("done", done)])
     }
@@ -302,7 +317,7 @@ impl Action {
             "granted" => "The new entry is in its list, without its secret.",
             "uninvited" => "The invitation was removed.",
             "revoked" => "All processes have confirmed the revocation.",
-            _ => return None,
+            _ => return Upkeep::notice(done),
         })
     }
 
@@ -340,14 +355,12 @@ impl Action {
             | Self::RemoveToken { .. }
             | Self::Revoke { .. } => link::ACCESS.to_owned(),
             Self::CancelOperation { .. } => link::OPERATIONS.to_owned(),
+            Self::Upkeep(change) => change.back_link(),
         }
     }
 
     /// The commands that make the same change. Required values that are empty become placeholders.
     pub(crate) fn commands(&self, values: &FormValues) -> Vec<Command> {
-        fn or<'a>(value: &'a str, placeholder: &'a str) -> &'a str {
-            if value.is_empty() { placeholder } else { value }
-        }
         let labelled = |command| {
             values.new_label_lines().fold(command, |it: Command, line| it.option("--label", line))
         };
@@ -444,6 +457,7 @@ impl Action {
             .option("--project", &values.project),
             Self::RemoveToken { name } => Command::new("token rm", &[name]),
             Self::Revoke { name } => Command::new("ca revoke", &[name]),
+            Self::Upkeep(change) => change.command(values),
             Self::Bulk { change, volumes } => {
                 let command = |(_, name): &(_, String)| match change {
                     Bulk::Snapshot => {
@@ -458,6 +472,10 @@ impl Action {
             }
         }]
     }
+}
+
+pub(crate) fn or<'a>(value: &'a str, placeholder: &'a str) -> &'a str {
+    if value.is_empty() { placeholder } else { value }
 }
 
 pub(crate) fn create_link() -> String {

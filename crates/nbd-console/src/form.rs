@@ -6,7 +6,8 @@ use nbd_api::enrolment::InvitationKind;
 use nbd_api::{Problem, ProblemType, Snapshot, VolumeDetails};
 
 use crate::format::{Number as _, Text as _};
-use crate::{Action, Bulk, Frame};
+use crate::upkeep::fields::Control;
+use crate::{Action, Bulk, Frame, Upkeep, UpkeepValues};
 
 /// What a user has entered. Each action uses some of the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,6 +57,8 @@ pub struct FormValues {
     pub when_unused: bool,
     /// The idempotency key of the form, so that a double click makes one change and no error.
     pub key: String,
+    /// The fields of the forms for backups, notifications and quotas.
+    pub upkeep: UpkeepValues,
 }
 
 impl FormValues {
@@ -85,6 +88,7 @@ impl FormValues {
             with_snapshots: field("with_snapshots") == Some("true"),
             when_unused: field("when_unused") == Some("true"),
             key: get("key"),
+            upkeep: UpkeepValues::parse(get),
         }
     }
 
@@ -138,7 +142,7 @@ pub struct FormPage {
 impl FormPage {
     /// The text of the button.
     const fn verb(&self) -> &'static str {
-        match self.action {
+        match &self.action {
             Action::CreateVolume => "Create volume",
             Action::GrowVolume { .. } => "Grow volume",
             Action::LimitVolume { .. } => "Set limits",
@@ -171,6 +175,7 @@ impl FormPage {
             Action::CreateToken => "Create token",
             Action::RemoveToken { .. } => "Remove token",
             Action::Revoke { .. } => "Revoke",
+            Action::Upkeep(change) => change.verb(),
         }
     }
 
@@ -181,6 +186,7 @@ impl FormPage {
             Action::Invite { kind: InvitationKind::Client } => return "Invite a client".to_owned(),
             Action::Invite { kind: InvitationKind::Admin } => return "Invite an admin".to_owned(),
             Action::CreateToken => return "Create a token".to_owned(),
+            Action::Upkeep(change) => return change.title(),
             Action::GrowVolume { name }
             | Action::DeleteVolume { name, .. }
             | Action::CloneVolume { source: name }
@@ -228,6 +234,11 @@ impl FormPage {
                 | Action::Revoke { .. }
                 | Action::PurgeVolume { .. }
                 | Action::Bulk { change: Bulk::Delete, .. }
+                | Action::Upkeep(
+                    Upkeep::RemoveJob { .. }
+                        | Upkeep::RemoveRepository { .. }
+                        | Upkeep::RemoveReceiver { .. }
+                )
         )
     }
 
@@ -285,7 +296,13 @@ impl FormPage {
             "seconds",
             "uses",
         ];
-        if fields.iter().any(|field| self.error(field).is_some()) {
+        let is_marked = match &self.action {
+            Action::Upkeep(change) => {
+                change.fields().iter().any(|it| self.error(it.name).is_some())
+            }
+            _ => fields.iter().any(|field| self.error(field).is_some()),
+        };
+        if is_marked {
             return Some("Nothing was changed. Correct the marked fields.".to_owned());
         }
         let remedy = match problem.kind {

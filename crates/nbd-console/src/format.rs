@@ -1,10 +1,12 @@
 //! Formats values for templates. The traits let a template write `volume.size.bytes()`.
 
+use nbd_api::job::{JobRun, JobSettings};
 use nbd_api::operation::ProgressUnit;
+use nbd_api::receiver::Delivery;
 use nbd_api::text::visible;
 use nbd_api::{
-    BalancerState, HealthStatus, Member, MemberRole, Node, NodeState, OperationKind, Progress,
-    RecentIo, Session, Timestamp, WriteStage,
+    BalancerState, HealthStatus, Member, MemberRole, Node, NodeState, OperationKind,
+    OperationState, Progress, RecentIo, Session, Timestamp, WriteStage,
 };
 
 use crate::figures::frequency;
@@ -81,6 +83,34 @@ impl HasStatus for Session {
     }
 }
 
+impl HasStatus for OperationState {
+    fn status(&self) -> Status {
+        match self {
+            Self::Running => Status { class: "warn", word: "Running" },
+            Self::Done => Status { class: "good", word: "Done" },
+            Self::Ended => Status { class: "bad", word: "Not completed" },
+        }
+    }
+}
+
+impl HasStatus for JobRun {
+    fn status(&self) -> Status {
+        match self.error {
+            None => Status { class: "good", word: "Succeeded" },
+            Some(_) => Status { class: "bad", word: "Failed" },
+        }
+    }
+}
+
+impl HasStatus for Delivery {
+    fn status(&self) -> Status {
+        match self.error {
+            None => Status { class: "good", word: "Delivered" },
+            Some(_) => Status { class: "bad", word: "Failed" },
+        }
+    }
+}
+
 /// A value that one word or phrase describes.
 pub(crate) trait Words {
     fn words(&self) -> String;
@@ -106,6 +136,8 @@ impl Words for OperationKind {
             Self::Drain => "Drain a node",
             Self::Flatten => "Flatten a volume",
             Self::Remove => "Remove a node",
+            Self::Backup => "Run a backup job",
+            Self::Restore => "Restore a volume",
         };
         words.to_owned()
     }
@@ -116,11 +148,29 @@ impl Words for Progress {
         let amounts = match self.unit {
             ProgressUnit::Bytes => format!("{} of {}", self.done.bytes(), self.total.bytes()),
             ProgressUnit::Shards => format!("{} of {}", self.done, self.total.counted("shard")),
+            ProgressUnit::Volumes => {
+                format!("{} of {}", self.done.grouped(), self.total.counted("volume"))
+            }
         };
         match self.seconds_left {
             Some(seconds) => format!("{amounts}, {} left", seconds.seconds()),
             None => amounts,
         }
+    }
+}
+
+/// `To offsite at 02:00 UTC, keeps daily:14, only tier=gold`
+impl Words for JobSettings {
+    fn words(&self) -> String {
+        let when = match &self.at {
+            Some(at) => format!("at {at} {}", self.time_zone.as_deref().unwrap_or("UTC")),
+            None => format!("every {}", self.every_seconds.seconds()),
+        };
+        let keep = self.keep.as_deref().unwrap_or("all");
+        let mut parts = vec![format!("To {} {when}, keeps {keep}", self.repository)];
+        parts
+            .extend(self.labels.iter().map(|(key, value)| format!("only {key}={}", value.short())));
+        parts.join(", ")
     }
 }
 

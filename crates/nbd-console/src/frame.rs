@@ -59,6 +59,7 @@ impl Frame {
         let sections = [
             ("Overview", link::START),
             ("Volumes", link::VOLUMES),
+            ("Backups", link::BACKUPS),
             ("Clients", link::CLIENTS),
             ("Shards", link::SHARDS),
             ("Nodes", link::NODES),
@@ -66,6 +67,8 @@ impl Frame {
             ("History", link::HISTORY),
             ("Events", link::EVENTS),
             ("Operations", link::OPERATIONS),
+            ("Notifications", link::NOTIFICATIONS),
+            ("Projects", link::PROJECTS),
             ("Access", link::ACCESS),
         ];
         let is_shown =

@@ -7,6 +7,7 @@
 //! - [`pages`]: the pages that show the cluster; [`Frame`]: what all pages have in common.
 //! - [`history_pages`]: charts, events and capacity; `chart` draws the charts.
 //! - [`access_pages`]: clients, invitations and tokens.
+//! - [`upkeep_pages`]: backups, notifications and quotas; [`Upkeep`]: their changes.
 //! - [`Action`] and [`FormPage`]: the changes, their forms and their `nbdctl` commands.
 //! - [`link`]: the addresses of the pages.
 //! - [`assets`]: the style sheet, the script and the icon.
@@ -21,6 +22,7 @@ pub mod assets;
 pub mod history_pages;
 pub mod link;
 pub mod pages;
+pub mod upkeep_pages;
 
 mod action;
 mod chart;
@@ -28,6 +30,7 @@ mod figures;
 mod form;
 mod format;
 mod frame;
+mod upkeep;
 mod verdict;
 
 use std::time::Duration;
@@ -35,9 +38,14 @@ use std::time::Duration;
 pub use action::{Action, Bulk};
 pub use form::{FormPage, FormValues};
 pub use frame::Frame;
+pub use upkeep::Upkeep;
+pub use upkeep::fields::UpkeepValues;
 
 /// The number of rows on a page of a list. A page of volumes then has about 25 KB.
 pub const PAGE_ROWS: usize = 50;
+
+/// The header of the script's requests. Their answers need only the live parts of a page.
+pub const REFRESH_HEADER: &str = "cinderblock-refresh";
 
 /// How often the script fetches a visible page again.
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

@@ -39,6 +39,16 @@ pub const EVENTS: &str = "/console/events";
 pub const MANUAL: &str = "/console/manual";
 /// The list of running operations.
 pub const OPERATIONS: &str = "/console/operations";
+/// One restore, or one run of a job.
+pub const OPERATION: &str = "/console/operations/show";
+/// The jobs, the repositories, and the last backup of each volume.
+pub const BACKUPS: &str = "/console/backups";
+/// The backups of one volume.
+pub const VOLUME_BACKUPS: &str = "/console/backups/show";
+/// The list of receivers.
+pub const NOTIFICATIONS: &str = "/console/notifications";
+/// The list of projects with their quotas.
+pub const PROJECTS: &str = "/console/projects";
 /// The lists of certificates, invitations and tokens.
 pub const ACCESS: &str = "/console/access";
 /// The login form.
@@ -50,6 +60,7 @@ pub const LOGOUT: &str = "/console/logout";
 #[must_use]
 pub fn is_for_projects(path: &str) -> bool {
     path.trim_end_matches('/') == START
+        || [BACKUPS, VOLUME_BACKUPS, crate::upkeep::RESTORE, PROJECTS].contains(&path)
         || [VOLUMES, CLIENTS, EVENTS, OPERATIONS].iter().any(|section| is_within(path, section))
 }
 
@@ -76,6 +87,14 @@ pub fn volume(name: &str) -> String {
 #[must_use]
 pub fn node(name: &str) -> String {
     with(NODE, &[("node", name)])
+}
+
+pub(crate) fn backups_of(volume: &str) -> String {
+    with(VOLUME_BACKUPS, &[("name", volume)])
+}
+
+pub(crate) fn operation(id: &str) -> String {
+    with(OPERATION, &[("id", id)])
 }
 
 pub(crate) fn manual(page: &str) -> String {

@@ -3,3 +3,4 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod pages;
+mod upkeep;

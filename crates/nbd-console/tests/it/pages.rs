@@ -9,16 +9,16 @@ use serde_json::{Value, from_value, json};
 /// Text that would end an attribute and start an element if it were not escaped.
 const MARKUP: &str = "\"'><img src=x>&</textarea>";
 
-fn frame(may_change: bool) -> Frame {
+pub(crate) fn frame(may_change: bool) -> Frame {
     let (cluster, now) = ("demo".to_owned(), "2026-01-31T12:00:00Z".parse().unwrap());
     Frame { cluster, may_read: true, may_change, now, ..Frame::default() }
 }
 
-fn list(items: Value) -> Value {
+pub(crate) fn list(items: Value) -> Value {
     json!({"items": items, "next": "abc"})
 }
 
-fn volume(text: &str) -> Value {
+pub(crate) fn volume(text: &str) -> Value {
     json!({"name": text, "id": "0000000000000001", "shard": 0, "size": 10_u64 << 30,
         "description": text, "labels": {"team": text}, "created": "2026-01-30T08:15:00Z",
         "snapshots": {"count": 1, "allocated": 1 << 29}, "snapshot_schedule": text,
@@ -61,7 +61,7 @@ fn shard(number: usize, text: &str) -> Value {
         "volumes": 10, "provisioned": 0, "allocated": 0, "sessions": 0, "members": [member]})
 }
 
-fn operation(text: &str) -> Value {
+pub(crate) fn operation(text: &str) -> Value {
     json!({"id": text, "kind": "replace", "state": "running", "message": text, "node": text,
         "progress": {"done": 1 << 30, "total": 4_u64 << 30, "unit": "bytes", "seconds_left": 200},
         "cancellable": true})
@@ -227,11 +227,11 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             operations: from_value(list(json!([operation(text)]))).unwrap(),
         },
     ];
-    pages.map(ToString::to_string).into()
+    pages.map(ToString::to_string).into_iter().chain(crate::upkeep::pages(&frame(), text)).collect()
 }
 
 /// The form at `path`, with `text` for all parameters and values.
-fn form(path: &str, text: &str) -> FormPage {
+pub(crate) fn form(path: &str, text: &str) -> FormPage {
     FormPage {
         frame: frame(true),
         action: Action::parse(path, |_| vec![text]).unwrap(),
@@ -368,6 +368,18 @@ fn each_form_shows_its_command() {
             "nbdctl token create 'a b' 'a b' --project 'a b'",
             "nbdctl token rm 'a b'",
             "nbdctl ca revoke 'a b'",
+            "nbdctl volume restore 'a b' --repo 'a b' --at 'a b' --as 'a b'",
+            "nbdctl job add 'a b' --repo 'a b' --at 'a b' --time-zone 'a b' --every 'a b' \
+             --keep 'a b' --keep-deleted 'a b' --limit-rate 'a b' --label 'a b'",
+            "nbdctl job run 'a b'",
+            "nbdctl job rm 'a b'",
+            "nbdctl repo add 'a b' 'a b' --key-file FILE",
+            "nbdctl repo remove 'a b'",
+            "nbdctl notify add 'a b' URL --format 'a b' --from 'a b' --heartbeat 'a b' --to 'a b'",
+            "nbdctl notify test 'a b'",
+            "nbdctl notify rm 'a b'",
+            "nbdctl notify pause 'a b'",
+            "nbdctl project set 'a b' --quota 'a b' --max-volumes 'a b'",
         ]
     );
     let empty = FormPage { values: FormValues::default(), ..form(Action::PATHS[0], "x") };

@@ -14,11 +14,13 @@
 
 mod access;
 mod actions;
+mod backup_pages;
 mod bodies;
 mod common;
 mod history_pages;
 mod login;
 mod pages;
+mod upkeep;
 mod values;
 
 use std::sync::Arc;
@@ -77,6 +79,11 @@ pub(super) fn router() -> Router<Arc<Api>> {
         .route(link::SHARDS, get(pages::shards))
         .route(link::NODES, get(pages::nodes))
         .route(link::OPERATIONS, get(pages::operations))
+        .route(link::OPERATION, get(pages::operation))
+        .route(link::NOTIFICATIONS, get(pages::notifications))
+        .route(link::PROJECTS, get(pages::projects))
+        .route(link::BACKUPS, get(backup_pages::all))
+        .route(link::VOLUME_BACKUPS, get(backup_pages::of_volume))
         .route(link::NODE, get(history_pages::node))
         .route(link::SUPPORT_BUNDLE, get(super::support_bundle::get))
         .route(link::CAPACITY, get(history_pages::capacity))

@@ -83,6 +83,11 @@ struct Cursor {
     after: SortKey,
 }
 
+/// The cursor of the page that follows this name in the default order. No volume need have it.
+pub(super) fn cursor_after(name: String) -> String {
+    cursor(&Cursor { sort: "name".to_owned(), after: SortKey { value: 0, name } })
+}
+
 impl Sort {
     fn parse(text: &str) -> Option<Self> {
         let (name, descending) = match text.strip_prefix('-') {

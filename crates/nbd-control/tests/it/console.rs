@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::fake::{Fixture, Mode, wait_for};
 
-const PAGES: [&str; 9] = [
+const PAGES: [&str; 12] = [
     "/console",
     "/console/volumes",
     "/console/volumes/show?name=v",
@@ -23,11 +23,14 @@ const PAGES: [&str; 9] = [
     "/console/operations",
     "/console/events",
     "/console/access",
+    "/console/backups",
+    "/console/backups/show?name=v",
+    "/console/notifications",
 ];
 
 /// Valid parameters and values for all actions, except the id of a session or an operation.
 const FIELDS: &str = "volume=v&name=v&id=0000000000000001&shard=0&replica=2&node=a&size=1TiB&\
-    force=true&source=v&snapshot=s&selected=0000000000000001+v";
+    force=true&source=v&snapshot=s&selected=0000000000000001+v&repository=r";
 
 fn submit(fixture: &Fixture, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
     let form = [("content-type", "application/x-www-form-urlencoded")];
@@ -314,10 +317,12 @@ fn pages_stay_small_with_10000_volumes() {
     let (start, first) = (fixture.get("/console").body, fixture.get("/console/volumes").body);
     assert!(start.contains("10,000"), "{start}");
     assert!(files + start.len().max(first.len()) <= 80_000);
-    assert!(first.contains("vol00049") && !first.contains("vol00050"), "{first}");
-    let (_, next) = first.split_once("rel=\"next\" href=\"").unwrap();
-    let second = fixture.get(next.split('"').next().unwrap()).body;
-    assert!(second.contains("vol00050") && !second.contains("vol00049"), "{second}");
+    for first in [first, fixture.get("/console/backups").body] {
+        assert!(first.contains("vol00049") && !first.contains("vol00050"), "{first}");
+        let (_, next) = first.split_once("rel=\"next\" href=\"").unwrap();
+        let second = fixture.get(next.split('"').next().unwrap()).body;
+        assert!(second.contains("vol00050") && !second.contains("vol00049"), "{second}");
+    }
     let found = fixture.get("/console/volumes?prefix=vol0999&label=&sort=-name").body;
     assert_eq!(found.matches("scope=row").count(), 10);
 }

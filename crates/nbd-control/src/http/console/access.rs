@@ -8,13 +8,11 @@ use nbd_console::{FormValues, Frame};
 
 use super::bodies::{new_invitation, new_token};
 use super::common::{Answer, html, survey, with_health};
-use super::values::params;
+use super::values::{Outcome, params};
 use crate::http::input::Segments;
 use crate::http::{ca, invitations, tokens};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
-
-type Outcome = Result<Option<Receipt>, ErrorResponse>;
 
 pub(super) async fn page(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
     let overview = survey(&api).await;
@@ -23,22 +21,29 @@ pub(super) async fn page(api: Scope, Extension(frame): Extension<Frame>) -> Answ
     Ok(html(&AccessPage { frame, lists }))
 }
 
-pub(super) async fn invite(api: Scope, kind: InvitationKind, values: &FormValues) -> Outcome {
+pub(super) async fn invite(
+    api: Scope,
+    kind: InvitationKind,
+    values: &FormValues,
+) -> Result<Outcome, ErrorResponse> {
     let (_, Json(new)) =
         invitations::create(api, params(&[]), new_invitation(kind, values)?).await?;
-    Ok(Some(Receipt::Invitation(new)))
+    Ok(Outcome::Receipt(Receipt::Invitation(new)))
 }
 
-pub(super) async fn create_token(api: Scope, values: &FormValues) -> Outcome {
+pub(super) async fn create_token(
+    api: Scope,
+    values: &FormValues,
+) -> Result<Outcome, ErrorResponse> {
     let (_, Json(new)) = tokens::create(api, params(&[]), new_token(values)).await?;
-    Ok(Some(Receipt::Token(new)))
+    Ok(Outcome::Receipt(Receipt::Token(new)))
 }
 
-pub(super) async fn remove_token(api: Scope, name: String) -> Outcome {
+pub(super) async fn remove_token(api: Scope, name: String) -> Result<Outcome, ErrorResponse> {
     tokens::delete(api, Segments(name), params(&[])).await.map(unless_confirmed)
 }
 
-pub(super) async fn revoke(api: Scope, name: String) -> Outcome {
+pub(super) async fn revoke(api: Scope, name: String) -> Result<Outcome, ErrorResponse> {
     ca::revoke(api, Segments(name), params(&[])).await.map(unless_confirmed)
 }
 
@@ -50,7 +55,7 @@ async fn lists(api: &Scope) -> Result<AccessLists, ErrorResponse> {
     })
 }
 
-fn unless_confirmed(Json(revoked): Json<Revoked>) -> Option<Receipt> {
+fn unless_confirmed(Json(revoked): Json<Revoked>) -> Outcome {
     let is_confirmed = revoked.unconfirmed.is_empty() && revoked.silent.is_empty();
-    (!is_confirmed).then_some(Receipt::Revocation(revoked))
+    if is_confirmed { Outcome::Changed } else { Outcome::Receipt(Receipt::Revocation(revoked)) }
 }

@@ -7,17 +7,17 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
 use nbd_api::{ProblemType, Snapshot, VolumeDetails};
 use nbd_console::access_pages::{NO_RECORD, Receipt, ReceiptPage};
-use nbd_console::{Action, Bulk, FormPage, FormValues, Frame, PAGE_ROWS, link};
+use nbd_console::{Action, Bulk, FormPage, FormValues, Frame, PAGE_ROWS, Upkeep, link};
 use nbd_rpc::v1;
 use serde_json::Map;
 
-use super::access;
 use super::bodies::{
     audited, fill_fields, key_header, new_limits, new_settings, new_snapshot, new_volume, object,
     volume_changes, with_size,
 };
 use super::common::{html, keep_deleted_seconds, survey, with_health};
-use super::values::{Submitted, fields, params};
+use super::values::{Outcome, Submitted, fields, params};
+use super::{access, upkeep};
 use crate::http::input::{self, AuditBody, Body, OptionalBody, Params, Segments};
 use crate::http::problem::{AuditOutcome, status_and_title};
 use crate::http::{
@@ -66,9 +66,9 @@ pub(super) async fn submit(
 ) -> Result<Response, ErrorResponse> {
     let (action, fields) = (action(&frame, &query)?, fields(submitted)?);
     let values = FormValues::parse(|name| fields.one(name));
-    audit_body.set(&audited(&values));
-    let problem = match run(&api, action.clone(), &values).await {
-        Ok(Some(receipt)) => {
+    audit_body.set(&audited(&action, &values));
+    let problem = match run(&api, action.clone(), &values, &fields).await {
+        Ok(Outcome::Receipt(receipt)) => {
             let next = match receipt {
                 // The notice of the result link would say that all processes have confirmed.
                 Receipt::Revocation(_) => link::ACCESS.to_owned(),
@@ -76,9 +76,17 @@ pub(super) async fn submit(
             };
             return Ok(html(&ReceiptPage { frame, receipt, next }));
         }
-        Ok(None) => return Ok(Redirect::to(&action.result_link(&values)).into_response()),
-        // No other values would help.
-        Err(failure) if failure.is_not_found() => return Err(failure),
+        Ok(Outcome::Started(id)) => {
+            let page = link::with(&action.result_link(&values), &[("id", &id)]);
+            return Ok(Redirect::to(&page).into_response());
+        }
+        Ok(Outcome::Changed) => {
+            return Ok(Redirect::to(&action.result_link(&values)).into_response());
+        }
+        // No other values would help, unless a field names what is missing.
+        Err(failure) if failure.is_not_found() && action != Action::Upkeep(Upkeep::AddJob) => {
+            return Err(failure);
+        }
         Err(failure) => failure.problem().clone(),
     };
     let mut page = blank_page(&api, frame, action, values);
@@ -205,6 +213,7 @@ async fn add_subject(api: &Scope, page: &mut FormPage) -> Result<(), ErrorRespon
         | Action::FlattenVolume { .. }
         | Action::KeepDeleted
         | Action::Bulk { .. }
+        | Action::Upkeep(_)
         | Action::CancelOperation { .. } => {}
     }
     Ok(())
@@ -300,7 +309,8 @@ async fn run(
     api: &Scope,
     action: Action,
     values: &FormValues,
-) -> Result<Option<Receipt>, ErrorResponse> {
+    submitted: &Params,
+) -> Result<Outcome, ErrorResponse> {
     let (scope, none) = (api.clone(), params(&[]));
     let new_name = || object([("name", values.name.clone().into())]);
     let node = || object([("node", values.node.clone().into())]);
@@ -393,6 +403,7 @@ async fn run(
         Action::CreateToken => return access::create_token(scope, values).await,
         Action::RemoveToken { name } => return access::remove_token(scope, name).await,
         Action::Revoke { name } => return access::revoke(scope, name).await,
+        Action::Upkeep(change) => return upkeep::run(scope, change, values, submitted).await,
     };
-    done.map(|()| None)
+    done.map(|()| Outcome::Changed)
 }

@@ -138,7 +138,7 @@ fn filled(texts: &[(&str, &str)]) -> Map<String, Value> {
 }
 
 /// People write times with units, and the API takes seconds.
-fn seconds(field: &str, text: &str) -> Result<Value, ErrorResponse> {
+pub(super) fn seconds(field: &str, text: &str) -> Result<Value, ErrorResponse> {
     let time = text.parse::<HumanDuration>();
     let time = time.map_err(|it| ErrorResponse::invalid(&format!("/{field}"), it.to_string()))?;
     Ok(time.get().as_secs().into())
@@ -172,7 +172,10 @@ pub(super) fn with_size(mut object: Map<String, Value>, field: &str, size: &str)
 }
 
 /// The values that the user has set, for the audit line.
-pub(super) fn audited(values: &FormValues) -> Value {
+pub(super) fn audited(action: &Action, values: &FormValues) -> Value {
+    if let Action::Upkeep(change) = action {
+        return values.upkeep.of(change).into_iter().collect();
+    }
     let FormValues {
         name,
         size,
@@ -196,6 +199,7 @@ pub(super) fn audited(values: &FormValues) -> Value {
         replace,
         old_labels: _,
         key: _,
+        upkeep: _,
     } = values;
     let texts = [
         ("name", name),

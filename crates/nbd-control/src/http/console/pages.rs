@@ -8,18 +8,20 @@ use nbd_console::pages::{
     ClientsPage, DETAILED_SHARDS_MAX, NodesPage, OperationsPage, ShardsPage, StartPage, VolumePage,
     VolumeQuery, VolumesPage,
 };
+use nbd_console::upkeep_pages::{NotificationsPage, OperationPage, ProjectsPage};
 use nbd_console::{Frame, PAGE_ROWS, link};
 use nbd_model::limits::SNAPSHOTS_PER_VOLUME_MAX;
 use nbd_tls::Mode;
 
 use super::common::{Answer, html, survey, with_health};
 use super::history_pages::latest_events;
-use super::values::params;
+use super::values::{params, required};
 use crate::http::browser::host_of;
 use crate::http::input::{Params, Segments};
 use crate::http::problem::status_and_title;
 use crate::http::{
-    activity, nodes, operations, sessions, snapshots, summary, volume_list, volumes,
+    activity, nodes, operations, projects, receivers, sessions, snapshots, summary, volume_list,
+    volumes,
 };
 use crate::limits::OVERVIEW_DEADLINE;
 use crate::overview::Overview;
@@ -88,8 +90,7 @@ pub(super) async fn volume(
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
-    let name = given.one("name").filter(|name| !name.is_empty());
-    let name = name.ok_or_else(|| ErrorResponse::malformed("name", "is required"))?;
+    let name = required(&given, "name")?;
     let own = [("volume", name)];
     let (overview, details, sessions, activity, events) = tokio::join!(
         survey(&api),
@@ -179,6 +180,31 @@ pub(super) async fn operations(api: Scope, Extension(frame): Extension<Frame>) -
     let (overview, listed) = tokio::join!(survey(&api), listed);
     let frame = with_health(frame, &api, &overview);
     Ok(html(&OperationsPage { frame, operations: listed?.0 }))
+}
+
+pub(super) async fn operation(
+    api: Scope,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let id = Segments(required(&given, "id")?.to_owned());
+    let found = operations::get(api.clone(), id, params(&[]));
+    let (overview, found) = tokio::join!(survey(&api), found);
+    let frame = with_health(frame, &api, &overview);
+    let volume = given.one("volume").unwrap_or_default().to_owned();
+    Ok(html(&OperationPage { frame, operation: found?.0, volume }))
+}
+
+pub(super) async fn notifications(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
+    let (overview, listed) = tokio::join!(survey(&api), receivers::list(api.clone(), params(&[])));
+    let frame = with_health(frame, &api, &overview);
+    Ok(html(&NotificationsPage { frame, receivers: listed?.0 }))
+}
+
+pub(super) async fn projects(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
+    let (overview, listed) = tokio::join!(survey(&api), projects::list(api.clone(), params(&[])));
+    let frame = with_health(frame, &api, &overview);
+    Ok(html(&ProjectsPage { frame, projects: listed?.0 }))
 }
 
 /// One page of sessions. An empty `volume` selects all volumes.

@@ -2,12 +2,26 @@
 
 use axum::extract::Form;
 use axum::extract::rejection::FormRejection;
+use nbd_console::access_pages::Receipt;
 
 use crate::http::input::{Params, body_read_error};
 use crate::service::problem::ErrorResponse;
 
 /// The body of a submitted form.
 pub(super) type Submitted = Result<Form<Vec<(String, String)>>, FormRejection>;
+
+/// What a submitted form has done.
+pub(super) enum Outcome {
+    Changed,
+    /// With the id of the operation.
+    Started(String),
+    Receipt(Receipt),
+}
+
+pub(super) fn required<'a>(given: &'a Params, name: &str) -> Result<&'a str, ErrorResponse> {
+    let value = given.one(name).filter(|value| !value.is_empty());
+    value.ok_or_else(|| ErrorResponse::malformed(name, "is required"))
+}
 
 pub(super) fn fields(submitted: Submitted) -> Result<Params, ErrorResponse> {
     match submitted {
