@@ -2,6 +2,7 @@
 
 mod certificates;
 mod quotas;
+mod console;
 mod restore;
 mod tokens;
 

@@ -1,7 +1,7 @@
 """Uses the web console as an operator does. console.rs starts the cluster and this script.
 
-Arguments: with-javascript, without-javascript or outage, the server's URL, Chromium, and its
-driver. With CINDERBLOCK_SCREENSHOTS set to a directory, each inspected page is saved there.
+Arguments: with-javascript, without-javascript, backups or outage, the server's URL, Chromium, and
+its driver. With CINDERBLOCK_SCREENSHOTS set to a directory, each inspected page is saved there.
 """
 
 import os
@@ -9,6 +9,7 @@ import re
 import sys
 import time
 from importlib.resources import files
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from selenium import webdriver
@@ -256,6 +257,64 @@ def clone_rename_and_undelete() -> None:
     wait_for("#notice", "The volume is back.")
 
 
+def set_up_backups() -> None:
+    submit("volumes/create", {"name": NAME, "size": "8MiB"}, "was created")
+    ask(f"write {NAME}")
+    follow("Backups", "Backups")
+    wait_for("#last-backups", "never")
+    inspect()
+    repository = Path.home() / "repository"
+    ask(f"init {repository}")
+    follow("Add repository", "Add repository")
+    fill("#key_file", repository.with_suffix(".key").read_text(encoding="utf-8"))
+    fill("#location", str(repository))
+    fill("#name", "disk")
+    wait_for("#command", "repo add disk")
+    fetched = "return performance.getEntriesByType('resource').map((it) => it.name).join()"
+    addresses = browser.execute_script(fetched)
+    assert "name=disk" in addresses, addresses
+    assert "key_file" not in addresses, "no address may have the key"
+    inspect()
+    find("#action button").click()
+    wait_for("#notice", "Keep its key file")
+    follow("Add job", "Add job")
+    inspect()
+    fill("#name", "nightly")
+    fill("#at", "02:00" + Keys.ENTER)
+    wait_for("#notice", "The job was saved.")
+    follow("Run", "Run job nightly")
+    find("#action button").click()
+    wait_for("#progress", "Done")
+
+
+def restore() -> None:
+    follow("All backups", "Backups")
+    wait_for("#last-backups", "ago, in disk")
+    find("#last-backups th a").click()
+    wait_for("h1", "Backups of")
+    inspect()
+    follow("Restore", "Restore")
+    fill("#new_name", "team/again" + Keys.ENTER)
+    wait_for("#progress", "Done")
+    inspect()
+    follow("Show the volume", "team/again")
+    ask("check team/again")
+    follow("Backups", "Backups")
+    wait_for("#work", "Restores")
+    inspect()
+
+
+def set_quota_and_receiver() -> None:
+    submit("projects/quota", {"name": "team", "quota": "8MiB"}, "has its new quota")
+    wait_for("#projects", "8 MiB of 8 MiB")
+    inspect()
+    submit("notifications/pause", {"seconds": "1h"}, "The pause was changed.")
+    follow("Add receiver", "Add receiver")
+    inspect()
+    submit("notifications/add", {"name": "ops", "url": f"{SERVER}/hook"}, "was added")
+    inspect()
+
+
 def shape_of_writes() -> str:
     """One letter for each step of the last minutes: w with writes, 0 without, - in a gap."""
     points = browser.execute_script("""
@@ -367,6 +426,11 @@ try:
     log_in()
     if MODE == "outage":
         tell_of_an_outage()
+    elif MODE == "backups":
+        set_up_backups()
+        restore()
+        set_quota_and_receiver()
+        check_log()
     else:
         do_daily_work()
 finally:

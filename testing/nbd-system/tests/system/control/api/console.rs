@@ -5,7 +5,9 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use nbd_testkit::{Cluster, require_tools, tools};
+use nbd_testkit::{Cluster, nbdctl, require_tools, tools};
+
+use crate::up::support::exits;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/control/api/console.py");
 
@@ -52,6 +54,13 @@ fn browse(mode: &str) {
                     }
                 }));
             }
+            ("check", volume) => {
+                let mut client = cluster.at(0).connect(volume).unwrap();
+                assert_eq!(client.read(0, 4096).unwrap(), [7; 4096]);
+            }
+            ("init", path) => {
+                exits(nbdctl().args(["repo", "init", path, &format!("--key-file={path}.key")]), 0);
+            }
             ("add", name) => _ = cluster.add_node(name, &[]),
             ("start", "control") => control.start(),
             ("start", name) => {
@@ -82,6 +91,11 @@ mod long {
     #[test]
     fn the_console_works_without_javascript() {
         browse("without-javascript");
+    }
+
+    #[test]
+    fn a_browser_sets_up_backups_and_restores_a_volume() {
+        browse("backups");
     }
 
     #[test]
