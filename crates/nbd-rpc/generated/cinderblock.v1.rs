@@ -2375,6 +2375,10 @@ pub enum CommandRejection {
     Unfinished = 16,
     /// The name of the new volume leads to a clone in another shard.
     Redirected = 35,
+    /// The new volume does not fit into the quota of its project.
+    OverQuota = 50,
+    /// The quota cannot be checked, because another shard does not answer.
+    QuotaUnchecked = 51,
 }
 impl CommandRejection {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2401,6 +2405,8 @@ impl CommandRejection {
             Self::Standby => "COMMAND_REJECTION_STANDBY",
             Self::Unfinished => "COMMAND_REJECTION_UNFINISHED",
             Self::Redirected => "COMMAND_REJECTION_REDIRECTED",
+            Self::OverQuota => "COMMAND_REJECTION_OVER_QUOTA",
+            Self::QuotaUnchecked => "COMMAND_REJECTION_QUOTA_UNCHECKED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2424,6 +2430,8 @@ impl CommandRejection {
             "COMMAND_REJECTION_STANDBY" => Some(Self::Standby),
             "COMMAND_REJECTION_UNFINISHED" => Some(Self::Unfinished),
             "COMMAND_REJECTION_REDIRECTED" => Some(Self::Redirected),
+            "COMMAND_REJECTION_OVER_QUOTA" => Some(Self::OverQuota),
+            "COMMAND_REJECTION_QUOTA_UNCHECKED" => Some(Self::QuotaUnchecked),
             _ => None,
         }
     }
@@ -3028,6 +3036,61 @@ impl FillKind {
         }
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetProjectRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(string, tag = "2")]
+    pub project: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetProjectReply {
+    /// The sum of the sizes of the project's volumes in this shard, and their number.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub volumes: u64,
+    /// What the leader is about to add. The first two fields may include it already.
+    #[prost(uint64, tag = "3")]
+    pub pending_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub pending_volumes: u64,
+    /// The shards that were split from this one. Their volumes are not counted here.
+    #[prost(message, repeated, tag = "5")]
+    pub splits: ::prost::alloc::vec::Vec<ShardOrigin>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListProjectsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Unless it is empty, lists only this project.
+    #[prost(string, tag = "2")]
+    pub only: ::prost::alloc::string::String,
+    /// The page starts after this name.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListedProject {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in `GetProjectReply`.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub volumes: u64,
+    /// The disk space of its volumes and snapshots, also of deleted volumes that are kept.
+    #[prost(uint64, tag = "4")]
+    pub used: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListProjectsReply {
+    /// Ordered by name.
+    #[prost(message, repeated, tag = "1")]
+    pub projects: ::prost::alloc::vec::Vec<ListedProject>,
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+}
 /// What a name means in one shard. No field is set if the shard does not know the name.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NameHolder {
@@ -3369,15 +3432,18 @@ pub struct CopyAges {
     /// The number of volumes that have such a copy.
     #[prost(uint64, tag = "2")]
     pub volumes: u64,
-    /// The number of those whose next copy is overdue.
+    /// The number of volumes whose first or next copy is overdue.
     #[prost(uint64, tag = "3")]
     pub overdue: u64,
-    /// The lowest `taken_ms` of all volumes.
+    /// The lowest `taken_ms` of all volumes, or the present time.
     #[prost(uint64, tag = "4")]
     pub oldest_ms: u64,
     /// At most 100 volumes: the overdue ones first, and then by age.
     #[prost(message, repeated, tag = "5")]
     pub listed: ::prost::alloc::vec::Vec<LastCopy>,
+    /// A volume whose first copy is overdue.
+    #[prost(string, optional, tag = "6")]
+    pub lacking: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LastCopy {
@@ -3925,11 +3991,17 @@ pub struct LimitVolumeRequest {
     pub bandwidth: ::core::option::Option<u64>,
     #[prost(uint64, tag = "5")]
     pub now_ms: u64,
+    /// The caller is the admin of a project, whom the limits of the cluster's admin bind.
+    #[prost(bool, tag = "6")]
+    pub by_project: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LimitVolumeReply {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
+    /// Why the project may not make this change. Empty if it is made.
+    #[prost(string, tag = "2")]
+    pub refusal: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResizeVolumeRequest {
@@ -4978,6 +5050,33 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::StepRedirectReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/StepRedirect", request)
         }
+        /// Returns what counts towards a project's quota in one shard. Earlier releases answer
+        /// UNIMPLEMENTED to this call and the next.
+        pub fn get_project(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetProjectRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetProjectReply>, Status>> {
+            self.call_get_project(request.into_request())
+        }
+        fn call_get_project(
+            &mut self,
+            request: Request<super::GetProjectRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetProjectReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/GetProject", request)
+        }
+        /// Lists one page of the projects that have volumes in a shard, with their disk space.
+        pub fn list_projects(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListProjectsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListProjectsReply>, Status>> {
+            self.call_list_projects(request.into_request())
+        }
+        fn call_list_projects(
+            &mut self,
+            request: Request<super::ListProjectsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListProjectsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ListProjects", request)
+        }
         /// Lists one page of a shard's sessions, ordered by id.
         pub fn list_sessions(
             &mut self,
@@ -5300,6 +5399,27 @@ pub mod control_server {
         ) -> impl Future<
             Output = Result<Response<super::StepRedirectReply>, Status>,
         > + Send;
+        /// Returns what counts towards a project's quota in one shard. Earlier releases answer
+        /// UNIMPLEMENTED to this call and the next.
+        fn get_project(
+            &self,
+            request: Request<super::GetProjectRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::GetProjectReply>, Status>,
+        > + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
+        /// Lists one page of the projects that have volumes in a shard, with their disk space.
+        fn list_projects(
+            &self,
+            request: Request<super::ListProjectsRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::ListProjectsReply>, Status>,
+        > + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
         /// Lists one page of a shard's sessions, ordered by id.
         fn list_sessions(
             &self,
@@ -5458,6 +5578,14 @@ pub mod control_server {
             &self,
             request: Request<super::StepRedirectRequest>,
         ) -> Reply<'_, super::StepRedirectReply>;
+        fn get_project(
+            &self,
+            request: Request<super::GetProjectRequest>,
+        ) -> Reply<'_, super::GetProjectReply>;
+        fn list_projects(
+            &self,
+            request: Request<super::ListProjectsRequest>,
+        ) -> Reply<'_, super::ListProjectsReply>;
         fn list_sessions(
             &self,
             request: Request<super::ListSessionsRequest>,
@@ -5633,6 +5761,18 @@ pub mod control_server {
             request: Request<super::StepRedirectRequest>,
         ) -> Reply<'_, super::StepRedirectReply> {
             Box::pin(Control::step_redirect(self, request))
+        }
+        fn get_project(
+            &self,
+            request: Request<super::GetProjectRequest>,
+        ) -> Reply<'_, super::GetProjectReply> {
+            Box::pin(Control::get_project(self, request))
+        }
+        fn list_projects(
+            &self,
+            request: Request<super::ListProjectsRequest>,
+        ) -> Reply<'_, super::ListProjectsReply> {
+            Box::pin(Control::list_projects(self, request))
         }
         fn list_sessions(
             &self,
@@ -5847,6 +5987,17 @@ pub mod control_server {
                         .unary(
                             request,
                             |service, request| service.step_redirect(request),
+                        )
+                }
+                "/cinderblock.v1.Control/GetProject" => {
+                    self.0
+                        .unary(request, |service, request| service.get_project(request))
+                }
+                "/cinderblock.v1.Control/ListProjects" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.list_projects(request),
                         )
                 }
                 "/cinderblock.v1.Control/ListSessions" => {
@@ -6345,6 +6496,66 @@ pub struct SetAccessReply {
     #[prost(bool, tag = "2")]
     pub is_accepted: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetRecordRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// A `RecordKind` of nbd-model.
+    #[prost(uint32, tag = "2")]
+    pub kind: u32,
+    /// Both as in SetAccessRequest.
+    #[prost(fixed64, tag = "3")]
+    pub expected: u64,
+    #[prost(fixed64, tag = "4")]
+    pub revision: u64,
+    #[prost(string, tag = "5")]
+    pub text: ::prost::alloc::string::String,
+}
+/// What a control API tells the others.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ControlReport {
+    /// Tells this process from another one with the same name.
+    #[prost(fixed64, tag = "1")]
+    pub instance: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// A JSON object, which only control APIs read.
+    #[prost(string, tag = "3")]
+    pub notes: ::prost::alloc::string::String,
+    /// The leases that it holds.
+    #[prost(string, repeated, tag = "4")]
+    pub leases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportControlRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    #[prost(message, optional, tag = "2")]
+    pub report: ::core::option::Option<ControlReport>,
+    /// The further leases that it asks for.
+    #[prost(string, repeated, tag = "3")]
+    pub wanted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The digest of the last reply.
+    #[prost(fixed64, tag = "4")]
+    pub known: u64,
+    /// The process ends, and gives up its leases.
+    #[prost(bool, tag = "5")]
+    pub is_last: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportControlReply {
+    /// All running control APIs. Empty if the caller knows the digest.
+    #[prost(message, repeated, tag = "1")]
+    pub reports: ::prost::alloc::vec::Vec<ControlReport>,
+    #[prost(fixed64, tag = "2")]
+    pub digest: u64,
+    /// The new holder of a lease first waits for this map, which has the results of the last holder.
+    #[prost(uint64, tag = "3")]
+    pub map_version: u64,
+    /// The leader is new, and may not have heard of all control APIs.
+    #[prost(bool, tag = "4")]
+    pub is_partial: bool,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MapChanged {
     /// The first version of the map that has the change.
@@ -6456,6 +6667,24 @@ pub struct AnswerRestartRequest {
     #[prost(string, optional, tag = "5")]
     pub refusal: ::core::option::Option<::prost::alloc::string::String>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaLimit {
+    /// Absent for no limit.
+    #[prost(uint64, optional, tag = "1")]
+    pub value: ::core::option::Option<u64>,
+}
+/// An absent limit stays as it is.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    #[prost(string, tag = "2")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub bytes: ::core::option::Option<QuotaLimit>,
+    #[prost(message, optional, tag = "4")]
+    pub volumes: ::core::option::Option<QuotaLimit>,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Placement {
@@ -6564,6 +6793,32 @@ pub mod map_client {
         ) -> BoxFuture<'_, Result<Response<super::SetAccessReply>, Status>> {
             self.0.unary("/cinderblock.v1.Map/SetAccess", request)
         }
+        /// Replaces a record of the control APIs, if the map has the expected one. Needs format level 7.
+        pub fn set_record(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetRecordRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::SetAccessReply>, Status>> {
+            self.call_set_record(request.into_request())
+        }
+        fn call_set_record(
+            &mut self,
+            request: Request<super::SetRecordRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::SetAccessReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/SetRecord", request)
+        }
+        /// Each control API calls this once a second. The leader keeps reports and leases only in memory.
+        pub fn report_control(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportControlRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportControlReply>, Status>> {
+            self.call_report_control(request.into_request())
+        }
+        fn call_report_control(
+            &mut self,
+            request: Request<super::ReportControlRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportControlReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/ReportControl", request)
+        }
         /// Fails with NOT_FOUND for a node that the map lacks.
         pub fn set_node(
             &mut self,
@@ -6576,6 +6831,19 @@ pub mod map_client {
             request: Request<super::SetNodeRequest>,
         ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
             self.0.unary("/cinderblock.v1.Map/SetNode", request)
+        }
+        /// Sets or removes the limits of a project. Needs format level 7.
+        pub fn set_quota(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetQuotaRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.call_set_quota(request.into_request())
+        }
+        fn call_set_quota(
+            &mut self,
+            request: Request<super::SetQuotaRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/SetQuota", request)
         }
         /// Records a new recovery number of a shard that is given up. Fails with FAILED_PRECONDITION if
         /// the map has reached this number already.
@@ -6656,11 +6924,39 @@ pub mod map_server {
             drop(request);
             async { Err(Status::unimplemented("")) }
         }
+        /// Replaces a record of the control APIs, if the map has the expected one. Needs format level 7.
+        fn set_record(
+            &self,
+            request: Request<super::SetRecordRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::SetAccessReply>, Status>,
+        > + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
+        /// Each control API calls this once a second. The leader keeps reports and leases only in memory.
+        fn report_control(
+            &self,
+            request: Request<super::ReportControlRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::ReportControlReply>, Status>,
+        > + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
         /// Fails with NOT_FOUND for a node that the map lacks.
         fn set_node(
             &self,
             request: Request<super::SetNodeRequest>,
         ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send;
+        /// Sets or removes the limits of a project. Needs format level 7.
+        fn set_quota(
+            &self,
+            request: Request<super::SetQuotaRequest>,
+        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
         /// Records a new recovery number of a shard that is given up. Fails with FAILED_PRECONDITION if
         /// the map has reached this number already.
         fn reserve_recovery(
@@ -6707,9 +7003,21 @@ pub mod map_server {
             &self,
             request: Request<super::SetAccessRequest>,
         ) -> Reply<'_, super::SetAccessReply>;
+        fn set_record(
+            &self,
+            request: Request<super::SetRecordRequest>,
+        ) -> Reply<'_, super::SetAccessReply>;
+        fn report_control(
+            &self,
+            request: Request<super::ReportControlRequest>,
+        ) -> Reply<'_, super::ReportControlReply>;
         fn set_node(
             &self,
             request: Request<super::SetNodeRequest>,
+        ) -> Reply<'_, super::MapChanged>;
+        fn set_quota(
+            &self,
+            request: Request<super::SetQuotaRequest>,
         ) -> Reply<'_, super::MapChanged>;
         fn reserve_recovery(
             &self,
@@ -6749,11 +7057,29 @@ pub mod map_server {
         ) -> Reply<'_, super::SetAccessReply> {
             Box::pin(Map::set_access(self, request))
         }
+        fn set_record(
+            &self,
+            request: Request<super::SetRecordRequest>,
+        ) -> Reply<'_, super::SetAccessReply> {
+            Box::pin(Map::set_record(self, request))
+        }
+        fn report_control(
+            &self,
+            request: Request<super::ReportControlRequest>,
+        ) -> Reply<'_, super::ReportControlReply> {
+            Box::pin(Map::report_control(self, request))
+        }
         fn set_node(
             &self,
             request: Request<super::SetNodeRequest>,
         ) -> Reply<'_, super::MapChanged> {
             Box::pin(Map::set_node(self, request))
+        }
+        fn set_quota(
+            &self,
+            request: Request<super::SetQuotaRequest>,
+        ) -> Reply<'_, super::MapChanged> {
+            Box::pin(Map::set_quota(self, request))
         }
         fn reserve_recovery(
             &self,
@@ -6816,8 +7142,21 @@ pub mod map_server {
                 "/cinderblock.v1.Map/SetAccess" => {
                     self.0.unary(request, |service, request| service.set_access(request))
                 }
+                "/cinderblock.v1.Map/SetRecord" => {
+                    self.0.unary(request, |service, request| service.set_record(request))
+                }
+                "/cinderblock.v1.Map/ReportControl" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.report_control(request),
+                        )
+                }
                 "/cinderblock.v1.Map/SetNode" => {
                     self.0.unary(request, |service, request| service.set_node(request))
+                }
+                "/cinderblock.v1.Map/SetQuota" => {
+                    self.0.unary(request, |service, request| service.set_quota(request))
                 }
                 "/cinderblock.v1.Map/ReserveRecovery" => {
                     self.0
