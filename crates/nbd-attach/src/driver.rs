@@ -14,6 +14,7 @@
 //! to close a stalled connection, because only the kernel holds its socket.
 
 mod kernel;
+pub(crate) mod local;
 mod netlink;
 
 use std::collections::BTreeSet;

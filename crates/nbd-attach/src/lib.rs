@@ -46,6 +46,7 @@ mod writer_id;
 
 pub use device::{Device, SYS_BLOCK};
 pub use dial::{DialError, Session, Target};
+pub use driver::local::LocalDevice;
 pub use error::Error;
 pub use machine::{AttachOptions, Growth, Listed, Machine, State};
 pub use program::Args;

@@ -3,15 +3,20 @@
 mod connection;
 mod exports;
 mod limits;
+mod overlay;
 
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 
-use tokio::net::TcpListener;
+use bytes::BytesMut;
+use nbd_proto::{ExportInfo, Negotiated, ReplyStyle};
+use tokio::net::{TcpListener, UnixStream};
 use tokio::task::JoinSet;
 
 pub use self::exports::Exports;
 use self::limits::{ACCEPT_PAUSE, CONNECTIONS_MAX};
+use crate::{Backup, Repository};
 
 /// Receives a line about each failure. The kernel's client shows its user no more than `EIO`.
 pub type Warn = fn(&str);
@@ -36,6 +41,26 @@ pub async fn serve(listener: TcpListener, exports: Exports, warn: Warn) -> Infal
             }
         }
     }
+}
+
+/// Serves one backup to the kernel's driver, which needs no handshake, until that disconnects.
+///
+/// The client may write, so that a file system can replay its journal. Its writes stay in memory.
+///
+/// # Errors
+/// The connection breaks.
+pub async fn serve_device(
+    stream: UnixStream,
+    repository: &Repository,
+    backup: &Backup,
+    warn: Warn,
+) -> io::Result<()> {
+    let name = backup.volume.parse().map_err(io::Error::other)?;
+    let size = backup.snapshot.size;
+    let export = ExportInfo { name, description: String::new(), size, read_only: false };
+    let negotiated = Negotiated { export, replies: ReplyStyle::Simple, allocation_context: None };
+    let reader = repository.reader(backup);
+    connection::transmit(stream.into_split(), BytesMut::new(), negotiated, reader, warn).await
 }
 
 #[cfg(test)]

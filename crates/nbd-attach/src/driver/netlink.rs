@@ -26,6 +26,7 @@ const INDEX: u16 = 1;
 const SOCKET_ITEM: u16 = 1;
 const SOCKET_FD: u16 = 1;
 const BACKEND: u16 = 10;
+const DISCONNECT_ON_CLOSE: u64 = 1 << 1;
 
 type Message = Genlmsghdr<u8, u16>;
 type RawAttribute = Nlattr<u16, Buffer>;
@@ -44,6 +45,7 @@ pub(super) enum Attribute<'a> {
     BlockSize(u64),
     TimeoutSeconds(u64),
     ServerFlags(u64),
+    DisconnectOnClose,
     Socket(BorrowedFd<'a>),
     DeadConnectionSeconds(u64),
     Backend(&'a str),
@@ -114,6 +116,7 @@ impl Attribute<'_> {
             Self::BlockSize(bytes) => raw(3, &bytes.to_ne_bytes()),
             Self::TimeoutSeconds(seconds) => raw(4, &seconds.to_ne_bytes()),
             Self::ServerFlags(flags) => raw(5, &flags.to_ne_bytes()),
+            Self::DisconnectOnClose => raw(6, &DISCONNECT_ON_CLOSE.to_ne_bytes()),
             Self::Socket(socket) => {
                 let descriptor = raw(SOCKET_FD, &socket.as_raw_fd().to_ne_bytes())?;
                 let item = raw(SOCKET_ITEM, &[])?.nest(&descriptor).map_err(invalid)?;

@@ -9,14 +9,14 @@ use nbd_proto::{
     Command, Decoded, ExportName, ExportRefusal, Extent, HandshakeEvent, NbdError, Negotiated,
     ReplyEncoder, Request, RequestDecoder, ServerHandshake,
 };
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::limits::{HANDSHAKE_TIMEOUT, REPLY_BYTES_MAX, REPLY_BYTES_MIN};
+use super::overlay::Overlay;
 use super::{Exports, Warn};
 use crate::{Backup, Reader, Result};
 
@@ -34,11 +34,21 @@ pub(super) async fn run(
     let (negotiated, backup) =
         timeout(HANDSHAKE_TIMEOUT, negotiate(&mut stream, &mut input, &exports)).await??;
     let (reader, _lease) = exports.open(backup).await;
-    let (mut stream, output) = stream.into_split();
+    transmit(stream.into_split(), input, negotiated, reader, warn).await
+}
+
+/// Answers requests. `input` has the bytes that were received with the handshake.
+pub(super) async fn transmit(
+    (mut stream, output): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin + Send + 'static),
+    mut input: BytesMut,
+    negotiated: Negotiated,
+    reader: Reader,
+    warn: Warn,
+) -> io::Result<()> {
     let mut decoder = RequestDecoder::new(&negotiated);
     let (encoder, output) = (ReplyEncoder::new(&negotiated), Mutex::new(output));
-    let attachment =
-        Arc::new(Attachment { name: negotiated.export.name, reader, encoder, output, warn });
+    let (name, overlay) = (negotiated.export.name, Overlay::default());
+    let attachment = Arc::new(Attachment { name, reader, overlay, encoder, output, warn });
     let budget = Arc::new(Semaphore::new(REPLY_BYTES_MAX as usize));
     // Each request has a task, so a slow client cannot stall a download that others wait for.
     let mut requests = JoinSet::new();
@@ -53,6 +63,14 @@ pub(super) async fn run(
                 let mut reply = BytesMut::new();
                 encoder.error(&mut reply, &refused.reply_to(), refused.error, refused.message);
                 attachment.send(reply, &[]).await?;
+            }
+            Decoded::Request(request @ Request { command: Command::Write { .. }, .. }) => {
+                let len = data_bytes(&request) as usize;
+                while input.len() < len {
+                    receive(&mut stream, &mut input).await?;
+                }
+                decoder.payload_received(len);
+                attachment.write(&request, &input.split_to(len)).await?;
             }
             Decoded::Request(request) => {
                 let bytes = data_bytes(&request).max(REPLY_BYTES_MIN);
@@ -104,21 +122,36 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin), input: &mut BytesMut) ->
 
 fn data_bytes(request: &Request) -> u32 {
     match request.command {
-        Command::Read { len, .. } => u32::try_from(len).expect("the decoder refuses longer reads"),
+        Command::Read { len, .. } | Command::Write { len, .. } => {
+            u32::try_from(len).expect("the decoder refuses longer requests")
+        }
         _ => 0,
     }
 }
 
 /// What the requests of one connection share.
-struct Attachment {
+struct Attachment<W> {
     name: ExportName,
     reader: Reader,
+    overlay: Overlay,
     encoder: ReplyEncoder,
-    output: Mutex<OwnedWriteHalf>,
+    output: Mutex<W>,
     warn: Warn,
 }
 
-impl Attachment {
+impl<W: AsyncWrite + Unpin> Attachment<W> {
+    async fn write(&self, request: &Request, data: &[u8]) -> io::Result<()> {
+        let (mut reply, to) = (BytesMut::new(), request.reply_to());
+        match self.overlay.write(request.offset, data) {
+            Ok(()) => self.encoder.done(&mut reply, &to),
+            Err(reason) => {
+                (self.warn)(&format!("refused a write to {:?}: {reason}", self.name.as_str()));
+                self.encoder.error(&mut reply, &to, NbdError::Io, reason);
+            }
+        }
+        self.send(reply, &[]).await
+    }
+
     async fn answer(&self, request: &Request) -> io::Result<()> {
         let mut head = BytesMut::new();
         let data = self.execute(request, &mut head).await.unwrap_or_else(|error| {
@@ -135,7 +168,9 @@ impl Attachment {
         let to = request.reply_to();
         match request.command {
             Command::Read { offset, len: len @ 1.., .. } => {
-                let data = self.reader.read(offset, vec![0; data_bytes(request) as usize]).await?;
+                let mut data =
+                    self.reader.read(offset, vec![0; data_bytes(request) as usize]).await?;
+                self.overlay.apply(offset, &mut data);
                 self.encoder.read_prefix(head, &to, offset, len, true);
                 return Ok(data);
             }
@@ -148,7 +183,7 @@ impl Attachment {
                     .collect();
                 self.encoder.block_status(head, &to, ALLOCATION_CONTEXT_ID, &extents, true);
             }
-            // The decoder has refused each command that writes.
+            // No client is offered trims or writes of zeroes.
             _ => self.encoder.done(head, &to),
         }
         Ok(Vec::new())

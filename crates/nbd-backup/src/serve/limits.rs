@@ -16,3 +16,6 @@ pub(super) const REPLY_BYTES_MIN: u32 = REPLY_BYTES_MAX / 32;
 
 /// Avoids a busy loop while the process has no free file descriptor.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+
+/// The writes that a device keeps in memory. The largest default journal of ext4 has this size.
+pub(super) const OVERLAY_BYTES_MAX: usize = 1 << 30;
