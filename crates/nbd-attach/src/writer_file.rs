@@ -59,7 +59,7 @@ impl WriterFile {
     }
 
     /// The ID of the last device that used the file.
-    pub(crate) fn newest(&self) -> Option<WriterId> {
+    pub fn newest(&self) -> Option<WriterId> {
         self.content.as_ref().map(|content| content.reader_id.unwrap_or(content.writer_id))
     }
 

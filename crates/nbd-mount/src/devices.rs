@@ -23,11 +23,11 @@ pub struct Flags {
     /// The NBD addresses of the load balancers, separated by commas. Default: those that a TLS
     /// directory from `nbdctl join` knows, else 127.0.0.1:10809.
     #[arg(long, env = "NBD_SERVERS", value_name = "HOST:PORT", value_delimiter = ',')]
-    nbd: Vec<HostPort>,
+    pub(crate) nbd: Vec<HostPort>,
 
     /// The state directory of the device manager.
     #[arg(long, env = "NBD_ATTACH_STATE_DIR", default_value = STATE_DIRECTORY, value_name = "DIR")]
-    state_dir: PathBuf,
+    pub(crate) state_dir: PathBuf,
 }
 
 const DEFAULT_SERVER: &str = "127.0.0.1:10809";
@@ -35,7 +35,7 @@ const DEFAULT_SERVER: &str = "127.0.0.1:10809";
 /// The volumes of one cluster on this machine.
 #[derive(Debug)]
 pub struct Mounter {
-    machine: Machine,
+    pub(crate) machine: Machine,
     /// Empty if the operator has chosen none.
     servers: Vec<String>,
     tls: Option<PathBuf>,
@@ -152,7 +152,7 @@ impl Mounter {
         let started_at = Instant::now();
         loop {
             match self.try_attach(&target, block_size) {
-                Err(error) if is_temporary(&error) && started_at.elapsed() < retry_for => {
+                Err(error) if error.is_temporary() && started_at.elapsed() < retry_for => {
                     thread::sleep(RETRY_DELAY);
                 }
                 Err(error) => return Err(error),
@@ -219,17 +219,8 @@ impl Mounter {
     }
 }
 
-const fn is_temporary(error: &Error) -> bool {
-    use nbd_attach::Error::{Busy, Dial};
-    matches!(
-        error,
-        Error::NoManager
-            | Error::Attach(Busy(_) | Dial(DialError::Refused(_) | DialError::Unavailable(_)))
-    )
-}
-
 /// Each call has its own runtime, because [`Machine`] blocks the thread that polls it.
-fn block_on<T>(work: impl Future<Output = T>) -> Result<T, DialError> {
+pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> Result<T, DialError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let output = runtime.block_on(work);
     // A name lookup that has lost its race may still hang.

@@ -18,6 +18,12 @@ pub enum Error {
     UnknownData,
     #[error("the volume has no file system, and a read-only mount cannot make one")]
     ReadOnly,
+    #[error("the volume has no ext4 or XFS file system, and this mount never makes one")]
+    NoFileSystem,
+    #[error("the volume has no partitions: leave out --partition")]
+    NoPartitions,
+    #[error("choose one of these partitions with --partition: {0}")]
+    UnclearPartition(String),
     #[error("the volume has the file system {found}: ask for that instead of {wanted}")]
     OtherFileSystem { found: FileSystem, wanted: FileSystem },
     #[error("{0} needs a volume of {mib} MiB: grow the volume", mib = .0.size_min() >> 20)]
@@ -39,6 +45,16 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the call waits for a server, for the device manager, or for another writer to leave.
+    pub const fn is_temporary(&self) -> bool {
+        use DialError::{Refused, Unavailable};
+        use nbd_attach::Error::{Busy, Dial, NoManager};
+        matches!(
+            self,
+            Self::NoManager | Self::Attach(NoManager | Busy(_) | Dial(Refused(_) | Unavailable(_)))
+        )
+    }
+
     pub(crate) fn file(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Self {
         move |cause| Self::File { path: path.as_ref().to_owned(), cause }
     }

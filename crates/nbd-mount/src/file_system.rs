@@ -42,7 +42,8 @@ impl FileSystem {
     pub(crate) fn make(self, disk: &Disk) -> Result<(), Error> {
         let size = format!("{}k", disk.usable() >> 10);
         if self == Self::Xfs {
-            let flags = ["-q", "-f", "-K", "-d", &format!("size={size}")];
+            // With smaller sectors, a device with blocks of 4 KiB could not mount it.
+            let flags = ["-q", "-f", "-K", "-s", "size=4096", "-d", &format!("size={size}")];
             return disk.run(Command::new("mkfs.xfs").args(flags).arg(&disk.path));
         }
         let make = |option| {

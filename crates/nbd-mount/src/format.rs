@@ -54,6 +54,14 @@ pub(crate) fn ensure(
     disk.write(disk.usable(), &[0; BLOCK_BYTES])
 }
 
+/// The complete file system of the disk, if it has one.
+pub(crate) fn existing(disk: &Disk) -> Result<Option<FileSystem>, Error> {
+    Ok(match content(disk)? {
+        Content::FileSystem(found) => Some(found),
+        Content::Unfinished | Content::Unknown => None,
+    })
+}
+
 fn content(disk: &Disk) -> Result<Content, Error> {
     let superblock = Superblock::parse(&disk.read(0)?);
     // An imported file system can cover the marker's place, and a file can look like the marker.

@@ -1,10 +1,11 @@
-//! Attaches, formats, mounts and grows volumes, for the CSI driver and the Docker plugin.
+//! Attaches, formats, mounts and grows volumes, for `nbdctl`, the CSI driver and the Docker plugin.
 //!
-//! The crate stores nothing. The kernel's devices, the mount table and the volume's content say how
+//! Drivers store nothing. The kernel's devices, the mount table and the volume's content say how
 //! far a call has come, so each call can be repeated after a kill. All calls block their thread.
 //! The caller runs one call for each volume at a time, see [`Busy`].
 //!
 //! - `mounter`: the calls for mounts. `devices`: those for devices. `bind`: further mount points.
+//! - `directories`: the mounts of `nbdctl mount`. [`image`]: those of `nbdctl repo mount`.
 //! - `format`: decides whether a volume may be formatted. `blank`: asks the cluster for that.
 //! - `file_system`: what differs between ext4 and XFS.
 //! - `disk`: an open device, and the programs that work on it.
@@ -15,10 +16,12 @@ mod bind;
 mod blank;
 mod busy;
 mod devices;
+mod directories;
 mod disk;
 mod error;
 mod file_system;
 mod format;
+pub mod image;
 mod limits;
 mod mounter;
 pub mod mounts;
@@ -26,6 +29,7 @@ mod socket;
 
 pub use busy::{Busy, Guard};
 pub use devices::{Attached, Flags, Mounter};
+pub use directories::{Directories, Outcome, Request};
 pub use error::Error;
 pub use file_system::FileSystem;
 pub use mounter::MountOptions;

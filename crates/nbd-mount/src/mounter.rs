@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use crate::disk::{Disk, run};
+use crate::disk::Disk;
 use crate::file_system::Superblock;
 use crate::limits::BLOCK_BYTES;
 use crate::mounts::{self, Mount};
@@ -79,7 +79,7 @@ impl Mounter {
         })
     }
 
-    fn mount_device(
+    pub(crate) fn mount_device(
         &self,
         attached: &Attached,
         path: &Path,
@@ -87,7 +87,7 @@ impl Mounter {
     ) -> Result<(), Error> {
         let MountOptions { file_system, read_only, .. } = *options;
         let disk = Disk::lock(attached.device.to_string())?;
-        if mounts::at(path)?.is_none() {
+        if mounts::at(path)?.is_none_or(|mount| mount.device() != Some(attached.device)) {
             if !disk.is_claimed() {
                 format::ensure(&disk, file_system, read_only, || self.is_blank(attached))?;
                 if !read_only {
@@ -178,7 +178,7 @@ impl Mounter {
             if self.volume_of(device)?.is_some_and(|owner| owner != volume) {
                 return Err(Error::Occupied(mount.point));
             }
-            run(Command::new("umount").arg("--no-canonicalize").arg(mount.point))?;
+            mount.remove()?;
         }
         Ok(())
     }

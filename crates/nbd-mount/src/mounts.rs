@@ -4,10 +4,12 @@ use std::ffi::OsString;
 use std::fs;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use nbd_attach::Device;
 
 use crate::Error;
+use crate::disk::run;
 
 const OWN_TABLE: &str = "/proc/self/mountinfo";
 
@@ -33,6 +35,14 @@ impl Mount {
         name.parse().ok()
     }
 
+    /// The NBD device and, unless all of it is mounted, the number of the partition.
+    pub fn partition(&self) -> Option<(Device, Option<u8>)> {
+        match self.source.split_once('p') {
+            Some((device, number)) => Some((device.parse().ok()?, Some(number.parse().ok()?))),
+            None => Some((self.device()?, None)),
+        }
+    }
+
     /// Whether the mount shows a device file.
     pub fn is_raw(&self) -> bool {
         self.kind == "devtmpfs"
@@ -47,6 +57,14 @@ impl Mount {
     pub(crate) fn has_stopped(&self) -> bool {
         (self.refuses_writes && !self.is_read_only())
             || rustix::fs::stat(&self.point).is_err_and(|error| error == rustix::io::Errno::IO)
+    }
+
+    /// Unmounts it.
+    ///
+    /// # Errors
+    /// The file system is in use.
+    pub fn remove(&self) -> Result<(), Error> {
+        run(Command::new("umount").arg("--no-canonicalize").arg(&self.point))
     }
 
     fn parse(line: &[u8]) -> Option<Self> {
@@ -90,6 +108,14 @@ pub fn at(path: &Path) -> Result<Option<Mount>, Error> {
     let by_parent = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
     let Some(point) = path.canonicalize().ok().or_else(by_parent) else { return Ok(None) };
     Ok(all()?.into_iter().rfind(|mount| mount.point == point))
+}
+
+/// Whether an NBD device, or a partition of one, is mounted at `path`.
+///
+/// # Errors
+/// The table cannot be read.
+pub fn has_device(path: &Path) -> Result<bool, Error> {
+    Ok(at(path)?.is_some_and(|mount| mount.partition().is_some()))
 }
 
 /// The kernel writes white space and backslashes as a backslash and three octal digits.
