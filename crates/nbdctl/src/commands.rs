@@ -6,6 +6,7 @@
 //! - `volume`, `snapshot`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top`
 //!   use the control API.
 //! - `import`, `export`, `backup`, `restore`, `mirror` and `attach` access volumes over NBD.
+//! - `mount` and `umount` (in `mount`) put the file system of a volume at a directory.
 //! - `repo` works on a repository of backups, without a cluster.
 //! - `qemu_disk` prints the settings of a disk for a virtual machine.
 //! - `events` and `df` show what has happened, and what uses the space.
@@ -44,6 +45,7 @@ pub(crate) mod import;
 pub(crate) mod internal;
 pub(crate) mod invite;
 pub(crate) mod mirror;
+pub(crate) mod mount;
 pub(crate) mod node;
 pub(crate) mod notify;
 pub(crate) mod operation;

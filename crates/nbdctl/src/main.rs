@@ -44,6 +44,7 @@ use self::commands::{
     aliases, attach, backup, balancer, ca, cluster, completions, df, events, export, health,
     import, internal, invite, mirror, node, operation, probe, program, project, qemu_disk, recover,
     import, internal, invite, mirror, node, notify, operation, probe, program, qemu_disk, recover,
+    import, internal, invite, mirror, mount, node, operation, probe, program, qemu_disk, recover,
     replica, repo, restore, session, setup, shard, snapshot, support_bundle, tls, token, top, up,
     volume,
 };
@@ -122,6 +123,11 @@ enum Command {
     /// Collect the state, settings, metrics and recent log lines of all nodes in one archive.
     #[command(after_help = support_bundle::HELP)]
     SupportBundle(support_bundle::Args),
+    /// Mount a volume at a directory, also at each boot. Formats a blank volume.
+    Mount(Box<mount::Args>),
+    /// Unmount a volume or a backup, and no longer mount it at boot.
+    #[command(alias = "unmount")]
+    Umount(mount::umount::Args),
     /// Attach a volume as a block device of this machine.
     #[command(alias = "map")]
     Attach(Box<attach::AttachArgs>),
@@ -252,6 +258,8 @@ fn main() -> ExitCode {
         Command::Detach(args) => {
             return without_api(&api_flags, || exit_code(attach::detach(&args)));
         }
+        Command::Mount(args) => mount::run(&args, &api_flags),
+        Command::Umount(args) => mount::umount::run(&args, &api_flags),
         Command::Devices(args) => attach::list(&args, &api_flags),
         Command::QemuDisk(args) => qemu_disk::run(args, &api_flags),
         Command::Mirror(args) => mirror::run(&args, &api_flags),

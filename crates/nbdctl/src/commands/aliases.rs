@@ -9,9 +9,12 @@ use crate::failure::Failure;
 use crate::shell;
 
 /// A command, verbs that other tools have below it, and the command that replaces both words.
-const TOP_LEVEL: [(&str, &[&str], &str); 11] = [
+const TOP_LEVEL: [(&str, &[&str], &str); 14] = [
     ("volume", &["attach", "map"], "attach"),
     ("volume", &["detach", "unmap"], "detach"),
+    ("volume", &["mount"], "mount"),
+    ("volume", &["umount", "unmount"], "umount"),
+    ("snapshot", &["mount"], "mount"),
     ("volume", &["export"], "export"),
     ("volume", &["import"], "import"),
     ("volume", &["snapshot", "snap"], "snapshot"),

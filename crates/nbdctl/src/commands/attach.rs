@@ -40,10 +40,11 @@ use crate::nbd_address::{self, NbdServer, block_on};
 const BLOCK_SIZES: [u64; 4] = [512, 1024, 2048, 4096];
 
 /// How long to wait at least for the volume's shard to elect a leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
-const NO_MANAGER: &str = "no device manager runs, so I/O waits forever after a lost connection; \
-                          run `systemctl enable --now nbd-attach` or `nbdctl service nbd-attach`";
+pub(super) const NO_MANAGER: &str = "\
+    no device manager runs, so I/O waits forever after a lost connection; \
+    run `systemctl enable --now nbd-attach` or `nbdctl service nbd-attach`";
 
 /// Flags of `nbdctl attach`.
 #[derive(Debug, clap::Args)]
@@ -135,14 +136,14 @@ impl AttachArgs {
 }
 
 #[derive(Debug, clap::Args)]
-struct StateFlag {
+pub(super) struct StateFlag {
     /// The directory in which devices are recorded for the device manager.
     #[arg(long, env = "NBD_ATTACH_STATE_DIR", default_value = STATE_DIRECTORY, value_name = "DIR")]
-    state_dir: PathBuf,
+    pub(super) state_dir: PathBuf,
 }
 
 impl StateFlag {
-    fn machine(&self) -> Machine {
+    pub(super) fn machine(&self) -> Machine {
         Machine::new(self.state_dir.clone())
     }
 }
@@ -314,7 +315,7 @@ async fn find(
 }
 
 /// The reason why this process cannot change devices, if any.
-fn kernel_blocker() -> Option<String> {
+pub(super) fn kernel_blocker() -> Option<String> {
     if !Path::new("/sys/module/nbd").exists() && !Path::new(SYS_BLOCK).join("nbd0").exists() {
         let text = "the kernel's nbd module is not loaded (`modprobe nbd` as root)";
         return Some(text.to_owned());
@@ -322,7 +323,7 @@ fn kernel_blocker() -> Option<String> {
     (!rustix::process::geteuid().is_root()).then(|| "root privileges are required".to_owned())
 }
 
-fn warn(text: &str) {
+pub(super) fn warn(text: &str) {
     nbd_service::stderr::print_line(&format!("warning: {}", human::visible(text)));
 }
 

@@ -2,10 +2,11 @@
 //! hidden commands after a typo and in completions.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::{Parser, Subcommand as _};
 
-use super::{child, completions, describe};
+use super::{child, completions, describe, mount, repo};
 use crate::failure::Failure;
 
 #[derive(Debug, Parser)]
@@ -17,6 +18,12 @@ pub(crate) enum Command {
     RunChild(child::Args),
     /// Print all command lines as JSON, for the man pages.
     DescribeCommands,
+    /// Mount the volume that a file of `mount --at-boot` describes. Waits for the cluster.
+    StartMount { file: PathBuf },
+    /// Undo `start-mount`.
+    StopMount { file: PathBuf },
+    /// Serve a backup on the socket that is standard input, for `repo mount`.
+    ServeBackup(repo::mount::server::Source),
 }
 
 impl Command {
@@ -30,6 +37,9 @@ impl Command {
             Self::CompleteNames(args) => completions::complete_names(&args),
             Self::RunChild(args) => child::run(args)?,
             Self::DescribeCommands => describe::run()?,
+            Self::StartMount { file } => mount::boot::start(&file)?,
+            Self::StopMount { file } => mount::boot::stop(&file)?,
+            Self::ServeBackup(source) => repo::mount::server::run(&source)?,
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ mod export;
 mod init;
 mod keep;
 mod list;
+pub(super) mod mount;
 mod serve;
 
 use std::collections::BTreeMap;
@@ -84,7 +85,9 @@ enum Command {
     Unlock(delete::UnlockArgs),
     /// Copy a backup into a raw image.
     Export(export::Args),
-    /// Serve backups read-only over NBD, to mount them without a restore.
+    /// Mount a backup read-only, without a restore.
+    Mount(mount::Args),
+    /// Serve backups read-only over NBD.
     Serve(serve::Args),
 }
 
@@ -134,6 +137,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             args.confirm()?;
             (INTERRUPTED, args.run(api_flags, progress).boxed_local())
         }
+        Command::Mount(args) => return mount::run(args, api_flags),
         Command::Serve(args) => return serve::run(args, api_flags, progress),
         Command::Export(args) => {
             let export = export::run(args, api_flags, progress);

@@ -14,7 +14,7 @@
 
 mod address;
 mod env_file;
-mod files;
+pub(super) mod files;
 mod first_start;
 pub(crate) mod init;
 pub(crate) mod join;
@@ -24,4 +24,4 @@ mod progress;
 mod services;
 mod settings;
 mod summary;
-mod systemd;
+pub(super) mod systemd;

@@ -6,6 +6,7 @@ mod commands;
 mod errors;
 mod fake;
 mod golden;
+mod mount;
 mod settings;
 mod snapshots;
 mod support;

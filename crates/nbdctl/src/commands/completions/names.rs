@@ -71,7 +71,8 @@ pub(super) fn complete(words: &[String]) -> Vec<String> {
     };
     let Some(kind) = ObjectKind::of(command, arg) else { return Vec::new() };
     // These commands also take a snapshot in place of a volume.
-    let takes_snapshot = matches!(command, "attach" | "export" | "clone") && value.contains('@');
+    let takes_snapshot =
+        matches!(command, "attach" | "mount" | "export" | "clone") && value.contains('@');
     let mut names = Vec::new();
     // Names received before a failure are still useful.
     let _ = fetch_names(kind, value, &global, &mut names);

@@ -45,7 +45,7 @@ impl Account {
 }
 
 /// Returns `None` if the file does not exist.
-pub(super) fn read(path: &Path) -> Result<Option<String>> {
+pub(crate) fn read(path: &Path) -> Result<Option<String>> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         text => text.map(Some).with_context(|| format!("cannot read {}", path.display())),
@@ -53,7 +53,7 @@ pub(super) fn read(path: &Path) -> Result<Option<String>> {
 }
 
 /// Replaces a file atomically and durably. It gets the group of its directory.
-pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
+pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
     let directory = path.parent().context("a file needs a directory")?;
     let unfinished = path.with_added_extension("new");
     let replace = || -> io::Result<()> {
@@ -73,7 +73,7 @@ pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
 }
 
 /// Creates a missing directory durably. All users may pass through the parents that it creates.
-pub(super) fn create_directory(path: &Path, mode: u32) -> Result<()> {
+pub(crate) fn create_directory(path: &Path, mode: u32) -> Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
     create_directory(parent, 0o755)?;
     // One call sets the mode, so that no crash leaves a directory with that of the umask.

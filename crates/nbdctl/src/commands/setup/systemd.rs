@@ -14,12 +14,16 @@ use crate::failure::Failure;
 
 const USER: &str = "cinderblock";
 
+pub(crate) fn is_running() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
 /// The account of the services. Fails unless this process can start their units.
 pub(super) fn account() -> Result<Account, Failure> {
     let refusal = |problem: &str, remedy: &str| {
         Failure::usage(problem).hint(format!("{remedy}add --dir DIR to keep all files there"))
     };
-    if !Path::new("/run/systemd/system").is_dir() {
+    if !is_running() {
         return Err(refusal("systemd does not run on this machine", ""));
     }
     if !rustix::process::geteuid().is_root() {
@@ -71,12 +75,12 @@ pub(super) fn configure_clients(docker: &[(&str, String)]) -> Result<()> {
 }
 
 /// Starts the units now, and at each boot.
-pub(super) fn enable(units: &[String]) -> Result<()> {
+pub(crate) fn enable(units: &[String]) -> Result<()> {
     systemctl(&["daemon-reload"], &[])?;
     systemctl(&["enable", "--now"], units)
 }
 
-pub(super) fn systemctl(words: &[&str], units: &[String]) -> Result<()> {
+pub(crate) fn systemctl(words: &[&str], units: &[String]) -> Result<()> {
     let units: Vec<_> = units.iter().map(|unit| format!("{unit}.service")).collect();
     let words: Vec<_> = words.iter().copied().chain(units.iter().map(String::as_str)).collect();
     run("systemctl", &words).map(drop)
