@@ -6,6 +6,7 @@ mod csi;
 mod devices;
 mod docker;
 mod enrolled;
+mod mounts;
 
 use std::path::Path;
 use std::process::Command;

@@ -40,6 +40,7 @@ has_state() { nbdctl devices --no-headers 2> /dev/null | grep "^$DEV .* $1" > /d
 # The number of the load balancer that the device uses.
 balancer() { if has_state "connected *$SERVER0"; then echo 0; else echo 1; fi; }
 reconnects() { grep -c ' connected ' /tmp/manager.log || true; }
+has_no_device() { ! compgen -G '/sys/block/nbd*/pid' > /dev/null; }
 is_free() { ! connected; }
 
 completed() { local stat; read -ra stat < "/sys/block/$NAME/stat"; echo $((stat[0] + stat[4])); }

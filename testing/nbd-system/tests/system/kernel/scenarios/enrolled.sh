@@ -28,3 +28,9 @@ check_ext4
 has_state "yes *connected *127.0.0.1:\($PORT1\|$PORT2\)"
 nbdctl detach "$DEV"
 wait_for is_free
+
+step "mount with only a certificate"
+refuses 2 volume nbdctl --config /tmp/client/nbdctl.toml mount typo /mnt
+nbdctl --config /tmp/client/nbdctl.toml mount vol1 /mnt --retry-for 60s
+cmp /tmp/data /mnt/data
+nbdctl umount vol1
