@@ -16,8 +16,8 @@ use jiff::Timestamp;
 
 pub use location::Location;
 pub use remote::{looks_remote, refuse_remote};
-pub use s3::{PortableSettings, portable_settings};
 pub use s3::web_proxy;
+pub use s3::{PortableSettings, portable_settings};
 
 /// Objects by path. A path is relative to the repository, and `/` separates its parts.
 ///

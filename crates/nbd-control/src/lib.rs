@@ -35,13 +35,13 @@ mod cluster;
 mod copies;
 mod http;
 mod jobs;
-mod notifications;
-mod repositories;
-mod restores;
 mod metrics;
+mod notifications;
 mod operations;
 mod overview;
 mod paging;
+mod repositories;
+mod restores;
 mod service;
 mod tokens;
 

@@ -3,8 +3,8 @@
 
 mod access;
 mod jobs;
-mod repositories;
 mod receivers;
+mod repositories;
 
 use nbd_api::operation::ProgressUnit;
 use nbd_api::restart::{

@@ -1,8 +1,8 @@
 //! Projects and access rules. `shop` owns the volumes, and `billing` is its neighbour.
 
 mod certificates;
-mod quotas;
 mod console;
+mod quotas;
 mod restore;
 mod tokens;
 
