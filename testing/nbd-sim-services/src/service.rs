@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::ensure;
 use clap::Parser as _;
 use nbd_control::ControlApi;
-use nbd_lb::LoadBalancer;
+use nbd_lb::{LoadBalancer, TakeoverError};
 use nbd_log::io::MemoryDisk;
 use nbd_map::{Join, JoinError};
 use nbd_model::FormatLevel;
@@ -240,19 +240,40 @@ impl Services {
         self,
         machine: usize,
         level_max: FormatLevel,
+        records: Arc<Records>,
         started: CancellationToken,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let config = self.balancer_config(machine)?.with_level_max(level_max);
         let balancer = tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(()),
-            balancer = LoadBalancer::start(config, self.metrics) => balancer?,
+            balancer = self.start_balancer(machine, level_max, &records) => balancer?,
         };
         started.cancel();
         stop.run_until_cancelled(balancer.replaced()).await;
         balancer.stop().await;
         Ok(())
+    }
+
+    /// A successor that reaches no node must refuse the takeover, and overlapping faults can hide
+    /// all nodes. The operator then tries again. After the faults, a refusal is a violation.
+    async fn start_balancer(
+        &self,
+        machine: usize,
+        level_max: FormatLevel,
+        records: &Records,
+    ) -> anyhow::Result<LoadBalancer> {
+        loop {
+            let has_faults = records.scenario.faults.contains(&Fault::Takeover)
+                && !records.work_ended.is_cancelled();
+            let config = self.balancer_config(machine)?.with_level_max(level_max);
+            match LoadBalancer::start(config, self.metrics.clone()).await {
+                Err(nbd_lb::StartError::Takeover(TakeoverError::NoNode)) if has_faults => {
+                    info!("the successor reaches no node: starting another one");
+                }
+                started => return Ok(started?),
+            }
+        }
     }
 
     /// Starts a load balancer, and returns as soon as it has taken over from the running one.

@@ -214,7 +214,8 @@ impl World {
         } else {
             self.started[machine - 1] = CancellationToken::new();
             let level_max = self.records.releases.lock().level_max(&self.records.scenario, machine);
-            Box::pin(services.balancer(machine, level_max, self.started[machine - 1].clone(), stop))
+            let (records, started) = (Arc::clone(&self.records), self.started[machine - 1].clone());
+            Box::pin(services.balancer(machine, level_max, records, started, stop))
         };
         self.ended[machine - 1] = CancellationToken::new();
         let ended = self.ended[machine - 1].clone().drop_guard();

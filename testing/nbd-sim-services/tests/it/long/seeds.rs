@@ -23,3 +23,8 @@ fn nodes_join_although_their_first_registration_is_disturbed() {
         assert!(simulate(&[seed, "--profile=growth", "--no-splits"]).status.success(), "{seed}");
     }
 }
+
+#[test]
+fn a_takeover_is_repeated_if_faults_hide_all_nodes() {
+    assert!(simulate(&["--seed=68284762741602"]).status.success());
+}
