@@ -116,7 +116,8 @@ pub struct HealthWarning {
     pub kind: String,
     /// The node that has the problem. Absent if it is no single node.
     pub node: Option<String>,
-    /// For `link_down`, the node that cannot be reached.
+    /// For `link_down`, the node that cannot be reached. For other kinds, the job, repository,
+    /// receiver or control API that has the problem.
     pub peer: Option<String>,
     /// What is wrong.
     #[schema(example = "the disk of nbd-1-2 needs 900 ms for a write")]

@@ -46,7 +46,7 @@ pub(crate) async fn keep(api: Arc<Api>) {
             }
         }
         tokio::select! {
-            Some(name) = runners.next() => _ = names.remove(&name),
+            Some(name) = runners.next() => { names.remove(&name); }
             () = sleep(TICK) => {}
             () = api.shutdown.started() => {}
         }

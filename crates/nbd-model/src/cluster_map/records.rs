@@ -12,21 +12,28 @@ pub const RECORD_BYTES_MAX: usize = super::MAP_BYTES_MAX / 4 / RecordKind::ALL.l
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum RecordKind {
+    /// Where backups go.
     Repositories = 1,
+    /// Backup jobs and their results.
     Jobs = 2,
+    /// Open and recent restores.
     Restores = 3,
+    /// Receivers, and what they were told.
     Notifications = 4,
 }
 
 impl RecordKind {
+    /// All kinds.
     pub const ALL: [Self; 4] =
         [Self::Repositories, Self::Jobs, Self::Restores, Self::Notifications];
 
+    /// Returns `None` for an unknown number.
     #[must_use]
     pub fn from_number(number: u32) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| *kind as u32 == number)
     }
 
+    /// What messages call the content.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
