@@ -8,6 +8,8 @@
 //! - `import`, `export`, `backup`, `restore`, `mirror` and `attach` access volumes over NBD.
 //! - `mount` and `umount` (in `mount`) put the file system of a volume at a directory.
 //! - `repo` works on a repository of backups, without a cluster.
+//! - `repo` works on a repository of backups, or gives it to the cluster.
+//! - `job` lets the cluster make backups on a schedule.
 //! - `qemu_disk` prints the settings of a disk for a virtual machine.
 //! - `events` and `df` show what has happened, and what uses the space.
 //! - `balancer` lists the load balancers.
@@ -44,6 +46,7 @@ pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod internal;
 pub(crate) mod invite;
+pub(crate) mod job;
 pub(crate) mod mirror;
 pub(crate) mod mount;
 pub(crate) mod node;

@@ -18,7 +18,7 @@ use nbd_service::{HumanDuration, shutdown};
 use serde_json::Value;
 
 pub(crate) use self::display::ProgressDisplay;
-pub(crate) use self::repository::{ChoiceFlags, KeepFlags, RepositoryFlags};
+pub(crate) use self::repository::{ChoiceFlags, KeepFlags, RepositoryFlags, parse_keep_deleted};
 use crate::api::{ApiFlags, Client, Settings};
 use crate::failure::{FAILED, Failure};
 use crate::nbd_address::{self, NbdServer};

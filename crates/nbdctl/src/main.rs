@@ -45,6 +45,9 @@ use self::commands::{
     import, internal, invite, mirror, mount, node, notify, operation, probe, program, project,
     qemu_disk, recover, replica, repo, restore, session, setup, shard, snapshot, support_bundle,
     tls, token, top, up, volume,
+    import, internal, invite, job, mirror, node, operation, probe, program, qemu_disk, recover,
+    replica, repo, restore, session, setup, shard, snapshot, support_bundle, tls, token, top, up,
+    volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -148,9 +151,12 @@ enum Command {
     Backup(Box<backup::Args>),
     /// Create the volumes of a backup.
     Restore(Box<restore::Args>),
-    /// Create, read and maintain a repository of backups. Needs no cluster.
+    /// Create, read and maintain a repository of backups, or add it to the cluster.
     #[command(after_help = repo::HELP, alias = "repository")]
     Repo(Box<repo::Args>),
+    /// Let the cluster back up volumes on a schedule.
+    #[command(after_help = job::HELP, alias = "jobs")]
+    Job(job::Args),
     /// Make a stopped node the only voter of shards that have lost their majority for good.
     #[command(after_help = recover::HELP)]
     Recover(recover::Args),
@@ -194,12 +200,17 @@ fn command() -> clap::Command {
     for name in WITHOUT_API {
         command = command.mut_subcommand(name, |command| override_flags(command, &hidden));
     }
-    // Of these flags, `devices`, `repo` and some commands of `ca` use only those for the output.
+    // Of these flags, `devices` and some commands of `repo` and `ca` use only those for the output.
     let unused =
         |arg: &&clap::Arg| matches!(arg.get_id().as_str(), "server" | "token_file" | "tls");
     let unused: Vec<clap::Arg> = hidden.iter().filter(unused).cloned().collect();
     command = command.mut_subcommand("devices", |command| override_flags(command, &unused));
-    command = command.mut_subcommand("repo", |command| override_flags(command, &unused));
+    command = command.mut_subcommand("repo", |parent| {
+        parent.mut_subcommands(|command| match repo::API_COMMANDS.contains(&command.get_name()) {
+            true => command,
+            false => override_flags(command, &unused),
+        })
+    });
     command.mut_subcommand("ca", |parent| {
         ca::LOCAL_COMMANDS.into_iter().fold(parent, |parent, name| {
             parent.mut_subcommand(name, |command| override_flags(command, &unused))
@@ -266,6 +277,7 @@ fn main() -> ExitCode {
         Command::Backup(args) => backup::run(*args, &api_flags),
         Command::Restore(args) => restore::run(&args, &api_flags),
         Command::Repo(args) => repo::run(&args, &api_flags),
+        Command::Job(args) => job::run(args, &api_flags),
         Command::Recover(args) => recover::run(&args, &api_flags),
         Command::Ca(args) => ca::run(&args, &api_flags),
         Command::Invite(args) => invite::run(args, &api_flags),

@@ -13,6 +13,7 @@ pub(crate) mod terminal;
 use std::io::{self, BufWriter, Stdout, Write};
 
 use nbd_api::Timestamp;
+use nbd_service::stderr;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
@@ -21,6 +22,7 @@ pub(crate) use self::progress::{ProgressLine, counts as progress_counts};
 pub(crate) use self::table::{Cell, Column, Style, Table};
 use crate::api::{ApiFlags, Client, Format, List, ListScope, Reply, Request, Settings};
 use crate::failure::Failure;
+use crate::human;
 
 /// The API client and the output of a command.
 #[derive(Debug)]
@@ -79,6 +81,30 @@ impl CommandContext {
         };
         list.end()?;
         check_complete(&missing)
+    }
+
+    /// Fetches and prints a short list. The `warnings` of its items follow a table.
+    pub(crate) fn list_with_warnings<T: DeserializeOwned>(
+        &mut self,
+        request: &List<T>,
+        columns: Vec<Column>,
+        row: impl Fn(&Output, &T) -> Vec<Cell>,
+        warnings: impl Fn(&T) -> Vec<String>,
+    ) -> Result<(), Failure> {
+        if self.out.format != Format::Table {
+            return self.list(request, ListScope::Unpaged, columns, row);
+        }
+        let page = self.client.collect(request, ListScope::Unpaged)?;
+        let rows = page.items.iter().map(|item| row(&self.out, item)).collect();
+        self.out.print_rows(columns, rows)?;
+        print_warnings(&Vec::from_iter(page.items.iter().flat_map(warnings)));
+        check_complete(&page.missing_shards)
+    }
+}
+
+pub(crate) fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        stderr::print_line(&format!("warning: {}", human::visible(warning)));
     }
 }
 

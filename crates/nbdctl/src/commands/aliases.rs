@@ -56,6 +56,9 @@ pub(crate) fn normalize(command: &clap::Command, mut words: Vec<OsString>) -> Ve
 /// Refuses verbs whose meaning differs between other tools, and prints what to type instead.
 pub(crate) fn refuse_ambiguous(command: &clap::Command, words: &[OsString]) -> Result<(), Failure> {
     let words = words.get(1..).unwrap_or_default();
+    let options = ["--repo", "--at", "--help", "-h"];
+    let means_backup =
+        words.iter().any(|word| options.iter().any(|it| word.to_string_lossy().starts_with(it)));
     let words = words[global_option_words(command, words)..].iter().map_while(|it| it.to_str());
     let words: Vec<&str> = words.take_while(|word| !word.starts_with('-')).collect();
     let has_kind = words.first().is_some_and(|it| is_one_of(command, it, &["volume", "snapshot"]));
@@ -69,7 +72,7 @@ pub(crate) fn refuse_ambiguous(command: &clap::Command, words: &[OsString]) -> R
         "cp" | "copy" => Err(failure
             .hint(clone(name(0, "VOLUME"), name(1, "NEW")))
             .hint("`nbdctl export` copies a volume to a file, and `nbdctl import` the other way")),
-        "restore" if has_kind => {
+        "restore" if has_kind && !(means_backup && is_one_of(command, words[0], &["volume"])) => {
             let (snapshot, new) = match name(0, "VOLUME") {
                 full if full.contains('@') => (full.to_owned(), name(1, "NEW")),
                 volume => (format!("{volume}@{}", name(1, "SNAPSHOT")), name(2, "NEW")),
@@ -78,6 +81,7 @@ pub(crate) fn refuse_ambiguous(command: &clap::Command, words: &[OsString]) -> R
             Err(failure
                 .hint(format!("`{rollback}` replaces the content of the volume"))
                 .hint(clone(&snapshot, new))
+                .hint("`nbdctl volume restore VOLUME --repo NAME` restores the backup of a job")
                 .hint("`nbdctl restore DIR` reads a backup"))
         }
         _ => Ok(()),
@@ -111,11 +115,12 @@ fn normalize_command(command: &clap::Command, mut words: Vec<OsString>) -> Vec<O
     let mut words = kind_first(command, words);
     lift_verb(command, &mut words);
     join_rules(command, &mut words);
+    let mut words = repository_removal(command, words);
     // For `import` and `export`, `--format` is the image format. Before the command, it always
     // means the output format.
     let first = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
     let prints =
-        is_kind(command, first) || is_one_of(command, first, &["health", "top", "devices"]);
+        is_kind(command, first) || is_one_of(command, first, &["health", "top", "devices", "job"]);
     let count = if prints { words.len() } else { 2 };
     let verb = words.get(2).and_then(|word| word.to_str()).unwrap_or_default();
     let lists = prints && LISTING.contains(&verb);
@@ -136,6 +141,9 @@ fn normalize_command(command: &clap::Command, mut words: Vec<OsString>) -> Vec<O
 fn kind_first(command: &clap::Command, mut words: Vec<OsString>) -> Vec<OsString> {
     let word = |index: usize| words.get(index).and_then(|word| word.to_str()).unwrap_or_default();
     let verb = word(1);
+    if command.find_subcommand(verb).is_some() {
+        return words;
+    }
     let own = SINGLE_KIND_VERBS.iter().find(|(own, _)| *own == verb).map(|(_, kind)| *kind);
     let volume_verb = || command.find_subcommand("volume")?.find_subcommand(verb);
     let Some(kind) = own.or_else(|| volume_verb().map(|_| "volume")) else {
@@ -159,6 +167,17 @@ fn lift_verb(command: &clap::Command, words: &mut Vec<OsString>) {
     if let Some((_, _, replacement)) = found {
         words.splice(1..3, [OsString::from(replacement)]);
     }
+}
+
+/// Turns `repo rm NAME` into `repo remove NAME`. With a volume, `repo rm` means `repo forget`.
+fn repository_removal(command: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
+    let word = |index: usize| words.get(index).and_then(|word| word.to_str()).unwrap_or_default();
+    if !is_one_of(command, word(1), &["repo"]) || word(2) != "rm" {
+        return words;
+    }
+    let mut removal = words.clone();
+    removal[2] = "remove".into();
+    if command.clone().try_get_matches_from(&removal).is_ok() { removal } else { words }
 }
 
 /// Joins the rules of a schedule that was typed without quotes. An option with several values would
@@ -214,6 +233,9 @@ mod tests {
             ("end session abc", "session end abc"),
             ("cancel add-0-4", "operation cancel add-0-4"),
             ("health", "health"),
+            ("restore dir db", "restore dir db"),
+            ("repo rm offsite", "repo remove offsite"),
+            ("repo rm dir db --all", "repo rm dir db --all"),
             ("cluster status --format json", "health --output json"),
             ("device list --format json", "devices --output json"),
             ("vol export a b --format raw", "export a b --format raw"),

@@ -1,6 +1,8 @@
-//! `nbdctl repo`: the commands that need only a repository and its key.
+//! `nbdctl repo`: repositories of backups. Most commands need only the repository and its key.
 
+mod add;
 mod check;
+mod cluster;
 mod delete;
 mod export;
 mod init;
@@ -29,6 +31,7 @@ NBDCTL_S3_ROLE to instance, container or web-identity.
 
 Examples:
   nbdctl repo init s3://bucket/prod --key-file prod.key
+  nbdctl repo add offsite s3://bucket/prod       # for `nbdctl job` and `nbdctl volume restore`
   nbdctl backup s3://bucket/prod --keep 'daily:14 weekly:8'
   nbdctl repo list s3://bucket/prod
   nbdctl restore s3://bucket/prod db --at 2026-12-18 --as db2
@@ -40,6 +43,9 @@ Exit codes:
   4   the S3 server or the cluster does not answer
   5   wrong key, credentials or certificate
   64  invalid option, variable or key file";
+
+/// The subcommands that can use the control API.
+pub(crate) const API_COMMANDS: [&str; 4] = ["add", "backups", "list", "remove"];
 
 const LIST_HINT: &str = "`nbdctl repo list REPO` shows all backups";
 
@@ -68,9 +74,11 @@ enum Command {
     #[command(after_help = init::HELP, alias = "create")]
     #[command(mut_arg("key_file", |arg| arg.help("The key file to create or to use")))]
     Init(Target),
-    /// List the backups: by volume, and then oldest first.
+    #[command(flatten)]
+    Cluster(cluster::Command),
+    /// List the backups in REPO, by volume and oldest first, or the repositories of the cluster.
     #[command(after_help = list::HELP, alias = "ls")]
-    List(Selection),
+    List(list::Args),
     /// Look for missing and damaged objects.
     #[command(alias = "verify")]
     Check(check::Args),
@@ -125,7 +133,11 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let progress = &ProgressDisplay::new(args.quiet);
     let (interrupted, command) = match &args.command {
         Command::Init(args) => (INTERRUPTED, init::run(args, api_flags, progress).boxed_local()),
-        Command::List(args) => (INTERRUPTED, list::run(args, api_flags, progress).boxed_local()),
+        Command::Cluster(command) => return cluster::run(command, api_flags),
+        Command::List(args) => match args.selection() {
+            Some(chosen) => (INTERRUPTED, list::run(chosen, api_flags, progress).boxed_local()),
+            None => return cluster::list(api_flags),
+        },
         Command::Check(args) => (INTERRUPTED, check::run(args, api_flags, progress).boxed_local()),
         Command::Prune(args) => (INTERRUPTED, args.run(api_flags, progress).boxed_local()),
         Command::Keep(args) => (INTERRUPTED, keep::run(args, api_flags, progress).boxed_local()),

@@ -9,6 +9,7 @@
 //! - `copy`: makes a clone that shares no data.
 //! - `promote`: turns a standby into an ordinary volume.
 //! - `release`: opens an unfinished volume to clients.
+//! - `restore`: lets the cluster restore a volume from a repository.
 //! - `rules`: grants and revokes access.
 //! - `schedule`: parses `--snapshots`.
 //! - `set`: changes one volume, or all volumes with a label.
@@ -22,6 +23,7 @@ mod naming;
 mod offline;
 mod promote;
 mod release;
+mod restore;
 pub(super) mod rules;
 mod schedule;
 mod set;
@@ -139,6 +141,9 @@ enum Command {
     Rules(rules::Command),
     #[command(flatten)]
     Naming(naming::Command),
+    /// Restore a volume from a repository of the cluster.
+    #[command(after_help = restore::HELP)]
+    Restore(restore::Args),
     /// Turn a standby into an ordinary volume. On a terminal, nbdctl asks for confirmation.
     #[command(after_help = promote::HELP)]
     Promote {
@@ -344,6 +349,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Clones(command) => clones::run(context, command),
         Command::Rules(command) => rules::run(context, command),
         Command::Naming(command) => naming::run(context, command),
+        Command::Restore(args) => restore::run(context, args),
         Command::Promote { name, as_is, yes } => {
             api_flags.refuse_overrides(&[])?;
             let promote = if as_is { promote::as_is } else { promote::run };

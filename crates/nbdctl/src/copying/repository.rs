@@ -31,7 +31,7 @@ impl ChoiceFlags {
 }
 
 /// Flags of all commands that open a repository.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(crate) struct RepositoryFlags {
     /// The key of the repository. Default: the file that you gave to `nbdctl repo init` on this
     /// machine.
@@ -57,18 +57,22 @@ impl RepositoryFlags {
         let location = Location::from_path(path)?;
         let missing = || {
             let init = shell::nbdctl("repo init", &[&location.to_string()]);
-            Failure::new(NOT_FOUND, format!("there is no repository at {location}"))
-                .hint(format!("check the path, or create one with `{init} --key-file FILE`"))
+            let failure = Failure::new(NOT_FOUND, format!("there is no repository at {location}"))
+                .hint(format!("check the path, or create one with `{init} --key-file FILE`"));
+            match path.components().count() {
+                1 => failure.hint("`nbdctl repo list` shows where the cluster's repositories are"),
+                _ => failure,
+            }
         };
         let store = match location.open(self.ca_file.as_deref()) {
             Err(error) if error.kind() == StoreErrorKind::NoStore => return Err(missing()),
             opened => opened?,
         };
-        let Some(key_path) = self.key_path(&location) else {
-            let no_key = Failure::usage(format!("the repository {location} needs its key"))
-                .hint("name the key file with --key-file or NBDCTL_KEY_FILE");
-            return Err(if Repository::exists(&*store).await? { no_key } else { missing() });
-        };
+        let key_path = self.require_key_path(&location);
+        if key_path.is_err() && !Repository::exists(&*store).await? {
+            return Err(missing());
+        }
+        let key_path = key_path?;
         Repository::open(store, &key_file::read(&key_path)?).await.map_err(|error| match error {
             Error::NoRepository => missing(),
             Error::WrongKey => {
@@ -77,6 +81,13 @@ impl RepositoryFlags {
                     .hint("--key-file must name the key with which the repository was created")
             }
             error => error.into(),
+        })
+    }
+
+    pub(crate) fn require_key_path(&self, location: &Location) -> Result<PathBuf, Failure> {
+        self.key_path(location).ok_or_else(|| {
+            Failure::usage(format!("the repository {location} needs its key"))
+                .hint("name the key file with --key-file or NBDCTL_KEY_FILE")
         })
     }
 
@@ -108,7 +119,7 @@ impl KeepFlags {
 }
 
 /// Users of restic and Borg write `6m` for six months. Six minutes would cost them last backups.
-fn parse_keep_deleted(text: &str) -> Result<HumanDuration, String> {
+pub(crate) fn parse_keep_deleted(text: &str) -> Result<HumanDuration, String> {
     let number = text.trim().strip_suffix('m').and_then(|it| it.trim().parse::<u32>().ok());
     if let Some(number) = number.filter(|number| *number > 0) {
         let days = u64::from(number) * 31;

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use indicatif::ProgressBar;
 use nbd_api::operation::ProgressUnit;
-use nbd_api::{Operation, Progress};
+use nbd_api::{Operation, OperationKind, Progress};
 
 use super::terminal;
 use crate::human;
@@ -38,7 +38,11 @@ impl ProgressLine {
             return;
         }
         let step = operation.progress.map_or(0, |progress| percent(&progress) / STEP);
-        let now = (operation.message.clone(), step);
+        let now = match operation.kind {
+            // Its message counts the bytes, and would fill a log.
+            OperationKind::Backup => (operation.message.replace(char::is_numeric, ""), step),
+            _ => (operation.message.clone(), step),
+        };
         if self.last.as_ref() != Some(&now) {
             self.last = Some(now);
             let _ = writeln!(io::stderr(), "{}", line(operation));
@@ -81,6 +85,7 @@ pub(crate) fn counts(progress: &Progress) -> String {
     let counts = match unit {
         ProgressUnit::Bytes => format!("{} of {}", human::amount(*done), human::amount(*total)),
         ProgressUnit::Shards => format!("{done} of {}", human::counted(*total, "shard")),
+        ProgressUnit::Volumes => format!("{done} of {}", human::counted(*total, "volume")),
     };
     match seconds_left {
         Some(left) => format!("{counts}, {} left", human::seconds(*left)),
@@ -97,7 +102,7 @@ fn percent(progress: &Progress) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use nbd_api::{OperationKind, OperationState};
+    use nbd_api::OperationState;
 
     use super::*;
 

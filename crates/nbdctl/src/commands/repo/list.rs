@@ -1,11 +1,13 @@
 //! `nbdctl repo list`.
 
+use std::path::PathBuf;
+
 use nbd_backup::Backup;
 use serde_json::{Value, json};
 
-use super::{IDENTITY_DIGITS, ListedVolume, Selection};
+use super::{IDENTITY_DIGITS, ListedVolume, Selection, Target};
 use crate::api::ApiFlags;
-use crate::copying::{ProgressDisplay, print_json};
+use crate::copying::{ProgressDisplay, RepositoryFlags, print_json};
 use crate::failure::{FAILED, Failure};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output};
@@ -16,11 +18,35 @@ with others. ADDED is the part that it uploaded. IDENTITY stays the same after a
 restore, and differs for a new volume with an old name.
 
 Examples:
+  nbdctl repo list                    # the repositories of the cluster; see also `repo backups`
   nbdctl repo list s3://bucket/prod
   nbdctl repo list /mnt/repo db --json";
 
+/// Flags of `nbdctl repo list`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// The repository: s3://BUCKET/PREFIX, or a directory.
+    #[arg(value_name = "REPO")]
+    path: Option<PathBuf>,
+
+    /// The volumes, by a name that they have or had, or by their identity. Default: all.
+    #[arg(value_name = "VOLUME")]
+    names: Vec<String>,
+
+    #[command(flatten)]
+    flags: RepositoryFlags,
+}
+
+impl Args {
+    /// `None` if the user has named no repository.
+    pub(super) fn selection(&self) -> Option<Selection> {
+        let repository = Target { path: self.path.clone()?, flags: self.flags.clone() };
+        Some(Selection { repository, names: self.names.clone() })
+    }
+}
+
 pub(super) async fn run(
-    selection: &Selection,
+    selection: Selection,
     api_flags: &ApiFlags,
     progress: &ProgressDisplay,
 ) -> Result<(), Failure> {

@@ -1,0 +1,190 @@
+//! `nbdctl job`: the backups that the cluster makes by itself.
+
+use std::time::Duration;
+
+use clap::{ArgGroup, Subcommand};
+use nbd_api::job::{Job, JobRun, JobSettings};
+use nbd_service::HumanDuration;
+
+use crate::api::{ApiFlags, requests};
+use crate::commands::operation;
+use crate::commands::shard::optional;
+use crate::copying::parse_keep_deleted;
+use crate::failure::Failure;
+use crate::labels::{self, Label};
+use crate::output::{Cell, Column, CommandContext, Output, Style, print_warnings};
+use crate::{human, shell};
+
+pub(crate) const HELP: &str = "\
+Examples:
+  nbdctl repo add offsite s3://bucket/prod --key-file prod.key
+  nbdctl job add nightly --repo offsite --at 02:00 --keep 'daily:14 weekly:8'
+  nbdctl job add gold --repo offsite --every 1h --label tier=gold
+  nbdctl job run nightly --wait
+  nbdctl job list
+  nbdctl job rm gold
+
+A control API runs the job. If it fails, another one continues.";
+
+/// Flags of `nbdctl job`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Let the cluster back up volumes on a schedule.
+    #[command(after_help = HELP, alias = "create")]
+    Add(Box<AddArgs>),
+    /// List the jobs, with their last result and their next run.
+    #[command(after_help = HELP, alias = "ls")]
+    List,
+    /// Run a job now.
+    #[command(after_help = HELP, alias = "start")]
+    Run {
+        /// A name from `nbdctl job list`.
+        job: String,
+        /// Show the progress until the run ends. If it fails, the exit code is 1.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Remove a job. Its backups stay.
+    #[command(after_help = HELP, aliases = ["remove", "delete"])]
+    Rm {
+        /// A name from `nbdctl job list`.
+        job: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group(ArgGroup::new("schedule").required(true).args(["at", "every"])))]
+struct AddArgs {
+    /// The name of the job.
+    job: String,
+    /// The repository, by the name that you gave to `nbdctl repo add`.
+    #[arg(long, alias = "repository")]
+    repo: String,
+    /// Run each day at this time.
+    #[arg(long, value_name = "HH:MM")]
+    at: Option<String>,
+    /// The time zone of --at, such as Europe/Berlin. Default: UTC.
+    #[arg(long, alias = "timezone", value_name = "ZONE", conflicts_with = "every")]
+    time_zone: Option<String>,
+    /// Run at this interval, such as 1h.
+    #[arg(long, value_name = "TIME")]
+    every: Option<HumanDuration>,
+    /// Back up only the volumes with this label. Repeat the option to require several labels.
+    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
+    labels: Vec<Label>,
+    /// Delete the backups that no rule keeps: last:N, hourly:N, daily:N, weekly:N, monthly:N and
+    /// yearly:N. Default: keep all.
+    #[arg(long, value_name = "SCHEDULE")]
+    keep: Option<String>,
+    /// Delete all backups of a volume this long after its deletion, such as 90d. Default: never.
+    #[arg(long, value_name = "TIME", value_parser = parse_keep_deleted)]
+    keep_deleted: Option<HumanDuration>,
+    /// Read at most this many bytes a second from the volumes, such as 50MiB.
+    #[arg(long, value_name = "RATE", value_parser = nbd_api_client::parse_bandwidth)]
+    limit_rate: Option<u64>,
+    /// If the job exists, replace all its settings with these.
+    #[arg(long)]
+    replace: bool,
+}
+
+impl AddArgs {
+    fn settings(self) -> Result<JobSettings, Failure> {
+        let mut labels = nbd_api::Labels::new();
+        for Label { key, value } in self.labels {
+            if *labels.entry(key.clone()).or_insert_with(|| value.clone()) != value {
+                let message = format!("--label {} has two values", human::name(&key));
+                return Err(Failure::usage(message).hint("add one job for each value"));
+            }
+        }
+        Ok(JobSettings {
+            name: self.job,
+            repository: self.repo,
+            at: self.at,
+            time_zone: self.time_zone,
+            every_seconds: self.every.map(|time| time.get().as_secs()),
+            keep: self.keep,
+            keep_deleted_seconds: self.keep_deleted.map(|time| time.get().as_secs()),
+            labels,
+            limit_rate: self.limit_rate,
+        })
+    }
+}
+
+pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let mut context = CommandContext::new(api_flags)?;
+    match args.command {
+        Command::Add(args) => add(context, *args),
+        Command::List => list(context),
+        Command::Run { job, wait } => {
+            let started = context.client.send(&requests::run_job(&job))?;
+            operation::report_started(&mut context, &started, wait)
+        }
+        Command::Rm { job } => {
+            context.client.send(&requests::remove_job(&job))?;
+            let name = human::name(&job);
+            context.out.print_message(&format!("job {name} removed; its backups stay"))
+        }
+    }
+}
+
+fn add(mut context: CommandContext, args: AddArgs) -> Result<(), Failure> {
+    let replace = args.replace;
+    let reply = context.client.send(&requests::add_job(&args.settings()?, replace))?;
+    context.out.print_response(&reply, |_, job: &Job| {
+        let name = &job.settings.name;
+        let covers = |count| format!(" covers {}, and", human::counted(count, "volume"));
+        format!(
+            "job {}{} runs next at {:.0}\nTo run it now: {} --wait\n",
+            human::name(name),
+            job.volumes.map(covers).unwrap_or_default(),
+            job.next_run,
+            shell::nbdctl("job run", &[name]),
+        )
+    })?;
+    print_warnings(&reply.value()?.warnings);
+    Ok(())
+}
+
+fn list(mut context: CommandContext) -> Result<(), Failure> {
+    let mut columns = Vec::from(["NAME", "REPO", "SCHEDULE"].map(Column::left));
+    columns.push(Column::right("VOLUMES"));
+    columns
+        .extend(["LAST-RUN", "RESULT", "NEXT-RUN", "RUNNER", "LABELS", "KEEP"].map(Column::left));
+    context.list_with_warnings(&requests::jobs(), columns, row, |job| job.warnings.clone())
+}
+
+fn row(_: &Output, job: &Job) -> Vec<Cell> {
+    let Job { settings, last_run, .. } = job;
+    vec![
+        human::name(&settings.name).into(),
+        human::name(&settings.repository).into(),
+        optional(schedule(settings).as_deref()),
+        job.volumes.map_or_else(Cell::none, Cell::number),
+        last_run.as_ref().map_or_else(|| "never".into(), |run| format!("{:.0}", run.ended).into()),
+        last_run.as_ref().map_or_else(Cell::none, result),
+        if job.operation.is_some() { "now".into() } else { format!("{:.0}", job.next_run).into() },
+        optional(job.runner.as_deref()),
+        labels::cell(&settings.labels),
+        human::visible(settings.keep.as_deref().unwrap_or("all")).into(),
+    ]
+}
+
+fn schedule(settings: &JobSettings) -> Option<String> {
+    let zone = settings.time_zone.as_deref().unwrap_or("UTC");
+    let every = |seconds| format!("every {}", HumanDuration::new(Duration::from_secs(seconds)));
+    let daily = settings.at.as_ref().map(|at| format!("{at} {zone}"));
+    daily.or_else(|| settings.every_seconds.map(every))
+}
+
+fn result(run: &JobRun) -> Cell {
+    match run.error {
+        None => Cell::new("ok", Style::Good),
+        Some(_) => Cell::new("failed", Style::Bad),
+    }
+}
