@@ -1,5 +1,6 @@
 //! Measures backups and standby copies with `nbdctl`, and compares each figure with its bound.
 
+mod job;
 mod undo;
 
 use std::fs;
@@ -28,8 +29,8 @@ const MIB: u64 = 1 << 20;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The data of the parts `incremental` and `undo`. `full` and `memory` use 1/8 of it, and
-    /// `history` 1/64.
+    /// The data of the parts `incremental` and `undo`. `full`, `memory` and `job-memory` use 1/8 of
+    /// it, and `history` 1/64.
     #[arg(long, default_value = "8GiB", value_name = "SIZE")]
     data: ByteSize,
     /// The program of the S3 server Garage. Default: the one that `cargo xtask ci` installs.
@@ -37,7 +38,7 @@ pub(crate) struct Args {
     garage: Option<PathBuf>,
     /// Runs only these parts, with commas between them.
     #[arg(long, value_delimiter = ',')]
-    #[arg(default_value = "incremental,full,memory,history,standby,undo")]
+    #[arg(default_value = "incremental,full,memory,history,standby,undo,job,job-memory")]
     only: Vec<Part>,
 }
 
@@ -55,6 +56,10 @@ enum Part {
     Standby,
     /// The bytes that a restore and a failback move after small writes.
     Undo,
+    /// The time of a job for 1,000 unchanged volumes against 100, and its memory.
+    Job,
+    /// The memory of the control API while a job copies two full volumes.
+    JobMemory,
 }
 
 /// Runs the measurements, and prints their table.
@@ -76,6 +81,8 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
                 Part::History => history(&site, data / 64),
                 Part::Standby => standby(&site, &Site::start(paths)?),
                 Part::Undo => undo::run(&site, &Site::start(paths)?, data),
+                Part::Job => job::many_volumes([&site, &Site::start(paths)?]),
+                Part::JobMemory => job::large_volumes(&site, data / 8),
             }
         });
         eprintln!("{part:?} took {} s", started.elapsed().as_secs());
@@ -259,7 +266,11 @@ impl Site {
 
     /// Writes `len` random bytes at each offset. fio would take longer to start than to write them.
     fn write(&self, len: usize, offsets: impl Iterator<Item = u64>) -> Result<()> {
-        let mut client = self.cluster.front().connect("db")?;
+        self.write_to("db", len, offsets)
+    }
+
+    fn write_to(&self, volume: &str, len: usize, offsets: impl Iterator<Item = u64>) -> Result<()> {
+        let mut client = self.cluster.front().connect(volume)?;
         for offset in offsets {
             let write = nbd_proto::Command::Write { offset, len: len as u64 };
             client.send(&write, &noise(rand::random(), len))?;
