@@ -14,6 +14,7 @@ mod fills;
 mod growth;
 mod hostile;
 mod interop;
+mod jobs;
 mod kernel;
 mod lifecycle;
 mod limits;

@@ -1,5 +1,6 @@
 //! Helpers for third-party programs, images and mounts, which several subjects share.
 
+pub(crate) mod bucket;
 pub(crate) mod command;
 pub(crate) mod content;
 pub(crate) mod gate;

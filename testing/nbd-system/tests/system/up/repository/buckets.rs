@@ -1,7 +1,5 @@
 //! The quirks of S3 services, and the settings that other S3 programs read too.
 
-mod stand_in;
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -9,8 +7,8 @@ use std::process::Command;
 use nbd_testkit::noise;
 use tempfile::TempDir;
 
-use self::stand_in::{StandIn, State};
 use super::{CHUNK, repo_in};
+use crate::support::bucket::{StandIn, State};
 use crate::up::backup::Site;
 use crate::up::support::exits;
 

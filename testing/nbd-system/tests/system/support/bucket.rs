@@ -10,31 +10,31 @@ use std::thread;
 
 use jiff::{SignedDuration, Timestamp};
 
-pub(super) struct StandIn {
+pub(crate) struct StandIn {
     address: SocketAddr,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(crate) struct State {
     /// Amazon's rule for a bucket with Object Lock.
-    pub(super) needs_checksum: bool,
+    pub(crate) needs_checksum: bool,
     /// What `rclone serve s3` does.
-    pub(super) sends_parts_with_200: bool,
+    pub(crate) sends_parts_with_200: bool,
     /// A lifecycle rule has moved these objects to Glacier.
-    pub(super) archived: BTreeSet<String>,
-    pub(super) objects: BTreeMap<String, Vec<u8>>,
+    pub(crate) archived: BTreeSet<String>,
+    pub(crate) objects: BTreeMap<String, Vec<u8>>,
     /// The heads of all requests.
-    pub(super) requests: Vec<String>,
+    pub(crate) requests: Vec<String>,
     /// A file gets this text when a request arrives.
-    pub(super) renewal: Option<(std::path::PathBuf, String)>,
+    pub(crate) renewal: Option<(std::path::PathBuf, String)>,
 }
 
 /// The status, more headers, and the body.
 type Answer = (u16, String, Vec<u8>);
 
 impl StandIn {
-    pub(super) fn start(state: State) -> Self {
+    pub(crate) fn start(state: State) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (address, state) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(state)));
         let weak = Arc::downgrade(&state);
@@ -46,16 +46,16 @@ impl StandIn {
         Self { address, state }
     }
 
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
 
     /// The heads of the requests since the last call.
-    pub(super) fn take_requests(&self) -> Vec<String> {
+    pub(crate) fn take_requests(&self) -> Vec<String> {
         std::mem::take(&mut self.state().requests)
     }
 }

@@ -1,0 +1,8 @@
+//! The backups and restores that the control APIs carry out.
+
+mod buckets;
+mod commands;
+mod long;
+mod outages;
+mod projects;
+mod support;

@@ -1,0 +1,122 @@
+//! The commands for repositories, jobs and restores, with a repository in a directory.
+
+use std::fs;
+
+use nbd_ca::{Authority, BALANCER, Mode, Policy};
+use nbd_testkit::process::Signal;
+use nbd_testkit::{NbdClient, wait_until};
+
+use super::support::{Shell, Site, warning};
+use crate::support::content::assert_same_file;
+use crate::up::support::Up;
+
+#[test]
+fn a_job_keeps_the_chosen_backups_and_each_restores_equal() {
+    let (_site, shell) = Site::start();
+    assert!(shell.add_repository("repo").contains("key file elsewhere"));
+    shell.wait("health", |it| warning(it, "repository_on_one_machine").is_some());
+    let add = "job add nightly --repo offsite --every 7d --label tier=gold --keep last:2";
+    shell.prints(add, 0, "match no volume");
+    shell.run("volume create db --size 1MiB --label tier=gold");
+    shell.run("volume create scratch --size 1MiB");
+    shell.prints(add, 0, "covers 1 volume");
+    shell.prints("job list", 0, "never");
+    for image in ["monday", "tuesday", "wednesday"] {
+        shell.import(image, 1, "db --overwrite");
+        shell.prints("job run nightly --wait", 0, "backed up 1 volume");
+    }
+    assert_eq!(shell.column("repo backups offsite", "volume"), ["db"]);
+    let ids = shell.column("repo backups offsite db", "id");
+    assert_eq!(ids.len(), 2);
+
+    shell.assert_restores("copy", "wednesday");
+    let older = format!("volume restore db --repo offsite --at {} --wait", ids[1]);
+    shell.prints(&older, 3, "--overwrite");
+    assert_eq!(shell.json(&format!("{older} --overwrite"))["state"], "done");
+    shell.assert_content("db", "tuesday");
+
+    fs::rename(shell.path("repo"), shell.path("moved")).unwrap();
+    shell.prints("job run nightly --wait", 1, "cannot open the repository");
+    shell.prints("job list", 0, "failed");
+    shell.run("job rm nightly");
+    shell.run("repo add offsite moved --replace");
+    assert_eq!(shell.column("repo backups offsite db", "id"), ids);
+    shell.run("repo rm offsite");
+    assert!(shell.column("repo list", "name").is_empty());
+    shell.run("repo export moved db alone --key-file key");
+    assert_same_file(&shell.path("alone"), &shell.path("wednesday"));
+    for kind in ["repository_added", "job_added", "backup_done", "restore_finished", "job_removed"]
+    {
+        shell.wait("events", |events| events.to_string().contains(kind));
+    }
+}
+
+#[test]
+fn bad_input_changes_nothing() {
+    let (_site, shell) = Site::start();
+    shell.add_repository("repo");
+    shell.run("repo init other --key-file other.key");
+    shell.run("volume create db --size 1MiB");
+    shell.run("job add nightly --repo offsite --every 7d");
+    shell.run("job run nightly --wait");
+    let state =
+        || (shell.json("job list"), shell.json("repo list"), shell.column("volume list", "name"));
+    let before = state();
+    for (line, code, cause) in [
+        ("repo add new repo --key-file other.key", 64, "key"),
+        ("repo add offsite repo --key-file other.key --replace", 64, "key"),
+        ("repo add new repo --key-file lost.key", 64, "lost.key"),
+        ("repo add new missing --key-file key", 64, "missing"),
+        ("repo add a/b repo", 64, "the name"),
+        ("repo add offsite other", 3, "--replace"),
+        ("repo remove offsite", 3, "nightly"),
+        ("repo backups typo", 2, "typo"),
+        ("job add new --repo typo --every 1h", 2, "typo"),
+        ("job add new --repo offsite", 64, "--every"),
+        ("job add new --repo offsite --every 1h --at 02:00", 64, "--at"),
+        ("job add new --repo offsite --every 1s", 64, "--every"),
+        ("job add new --repo offsite --at 25:00", 64, "--at"),
+        ("job add new --repo offsite --at 02:00 --time-zone Mars/Base", 64, "--time-zone"),
+        ("job add new --repo offsite --every 1h --keep often:3", 64, "--keep"),
+        ("job add new --repo offsite --every 1h --limit-rate 0", 64, "--limit-rate"),
+        ("job add new --repo offsite --every 1h --label a=1 --label a=2", 64, "two values"),
+        ("job add nightly --repo offsite --every 1h", 3, "--replace"),
+        ("job run typo", 2, "no job"),
+        ("job rm typo", 2, "no job"),
+        ("volume restore db", 64, "--repo"),
+        ("volume restore typo --repo offsite", 2, "no backup"),
+        ("volume restore db --repo offsite --as new --at 2001-01-01", 2, "no backup"),
+        ("volume restore db --repo offsite --as new --at soon", 64, "--at"),
+        ("volume restore db --repo offsite --as a@b", 64, "--as"),
+    ] {
+        shell.prints(line, code, cause);
+    }
+    assert_eq!(state(), before);
+    assert!(!shell.path("missing").exists());
+}
+
+#[test]
+fn up_keeps_its_jobs_and_runs_them_with_and_without_tls() {
+    let home = Shell::new();
+    let start = || {
+        let up = Up::start(&home.path("data"), &["--replicas=1"]);
+        let shell = home.with("NBDCTL_SERVER", up.api_url());
+        (shell.with("NBDCTL_NBD", &format!("127.0.0.1:{}", up.nbd)), up)
+    };
+    let (shell, up) = start();
+    shell.import("plain", 1, "db --create");
+    shell.add_repository("repo");
+    shell.run("job add nightly --repo offsite --at 02:00 --time-zone Europe/Berlin");
+    shell.run("job run nightly --wait");
+    shell.assert_restores("first", "plain");
+    shell.import("secured", 1, "db --overwrite");
+    assert!(up.end(Signal::TERM).0.success());
+
+    let (shell, up) = start();
+    home.run("ca issue client alice");
+    let required = Policy { clients: Mode::Require, ..Policy::all(Mode::Off) };
+    Authority::open(&home.path("data/tls")).unwrap().set_policy(BALANCER, &required).unwrap();
+    wait_until("the new policy", || NbdClient::connect(("127.0.0.1", up.nbd), "db").is_err());
+    shell.run("job run nightly --wait");
+    shell.with("NBDCTL_TLS", "data/tls/alice").assert_restores("second", "secured");
+}

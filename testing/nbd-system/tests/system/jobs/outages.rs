@@ -1,0 +1,71 @@
+//! Control APIs that are absent, frozen or killed.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::support::{Site, text, warning};
+
+fn time(value: &Value) -> Timestamp {
+    text(value).parse().unwrap()
+}
+
+#[test]
+fn missed_runs_cause_a_warning_and_are_made_up_once() {
+    let (mut site, shell) = Site::start();
+    shell.run("volume create db --size 1MiB");
+    shell.add_repository("repo");
+    site.control.terminate();
+    // Without the sealing key, this one runs no job.
+    let idle = site.cluster.control_without_files();
+    let shell = shell.at(&idle);
+    shell.wait("repo list", |all| all[0].is_object());
+    let first = shell.json("job add often --repo offsite --every 5s")["next_run"].clone();
+    shell.wait("health", |health| warning(health, "job_overdue").is_some());
+    assert_eq!(shell.json("job list")[0]["next_run"], first, "the missed run stays due");
+
+    site.control.start();
+    let jobs = shell.wait("job list", |jobs| jobs[0]["last_run"]["succeeded"] == 1);
+    let (started, next) = (time(&jobs[0]["last_run"]["started"]), time(&jobs[0]["next_run"]));
+    assert!(next > started, "a second missed run is due: {jobs}");
+    shell.wait("health", |health| warning(health, "job_overdue").is_none());
+    shell.wait("job list", |jobs| time(&jobs[0]["last_run"]["started"]) >= next);
+}
+
+#[test]
+fn a_frozen_runner_that_returns_damages_nothing() {
+    let (mut site, shell) = Site::start();
+    shell.import("image", 10, "db --create");
+    shell.add_repository("repo");
+    shell.run("job add nightly --repo offsite --every 7d --keep last:1 --limit-rate 2MiB");
+    let run = shell.begin_backup();
+    site.control.pause();
+    assert!(shell.column("repo list repo", "id").is_empty(), "the backup was too fast");
+
+    let mut successor = site.cluster.control();
+    shell.at(&successor).wait_for_success(&run);
+    site.control.resume();
+    successor.terminate();
+    // The old runner ends its old work before it begins this run.
+    shell.run("job run nightly --wait");
+    shell.run("repo check repo --read-data 100%");
+    shell.assert_restores("copy", "image");
+}
+
+#[test]
+fn a_restore_continues_after_its_runner_is_killed() {
+    let (mut site, shell) = Site::start();
+    shell.import("image", 16, "db --create");
+    shell.add_repository("repo");
+    shell.run("backup repo");
+    shell.run("volume create slow --size 16MiB --bandwidth 1MiB");
+    let restore = shell.json("volume restore db --repo offsite --as slow --overwrite");
+    shell.wait("volume show slow", |it| it["allocated"].as_u64() > Some(0));
+    site.control.kill_9();
+
+    let successor = site.cluster.control();
+    let shell = shell.at(&successor);
+    assert!(shell.json("volume show slow")["fill"].is_object(), "the restore was too fast");
+    shell.run("volume set slow --bandwidth 0");
+    shell.wait_for_success(text(&restore["id"]));
+    shell.assert_content("slow", "image");
+}
