@@ -7,7 +7,6 @@
 //!   use the control API.
 //! - `import`, `export`, `backup`, `restore`, `mirror` and `attach` access volumes over NBD.
 //! - `mount` and `umount` (in `mount`) put the file system of a volume at a directory.
-//! - `repo` works on a repository of backups, without a cluster.
 //! - `repo` works on a repository of backups, or gives it to the cluster.
 //! - `job` lets the cluster make backups on a schedule.
 //! - `qemu_disk` prints the settings of a disk for a virtual machine.

@@ -42,12 +42,9 @@ use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
     aliases, attach, backup, balancer, ca, cluster, completions, df, events, export, health,
-    import, internal, invite, mirror, mount, node, notify, operation, probe, program, project,
+    import, internal, invite, job, mirror, mount, node, notify, operation, probe, program, project,
     qemu_disk, recover, replica, repo, restore, session, setup, shard, snapshot, support_bundle,
     tls, token, top, up, volume,
-    import, internal, invite, job, mirror, node, operation, probe, program, qemu_disk, recover,
-    replica, repo, restore, session, setup, shard, snapshot, support_bundle, tls, token, top, up,
-    volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 

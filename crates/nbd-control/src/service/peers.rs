@@ -221,16 +221,8 @@ impl Lease {
 
     /// Afterwards, the map of this process has all that the previous holder has stored.
     pub(crate) async fn acquired(&self) {
-        self.wait_until_held(true).await;
-    }
-
-    pub(crate) async fn lost(&self) {
-        self.wait_until_held(false).await;
-    }
-
-    async fn wait_until_held(&self, is_held: bool) {
         // The channel stays open, because `self` has a sender.
-        let _ = self.peers.state.subscribe().wait_for(|it| it.holds(&self.name) == is_held).await;
+        let _ = self.peers.state.subscribe().wait_for(|it| it.holds(&self.name)).await;
     }
 }
 

@@ -97,7 +97,7 @@ async fn last_backups(api: &Scope, after: &str) -> Result<LastBackups, ErrorResp
     let (mut rows, mut ends) = (BTreeMap::new(), Vec::new());
     let lacks_shards = match volumes {
         Ok(Json(page)) => {
-            ends.extend(page.next.and(page.items.last()).map(|it| it.volume.name.clone()));
+            ends.extend(page.next.and_then(|_| page.items.last()).map(|it| it.volume.name.clone()));
             for volume in page.items.into_iter().map(|listed| listed.volume) {
                 let name = volume.name.clone();
                 rows.insert(name.clone(), LastBackup { name, volume: Some(volume), newest: None });
