@@ -77,7 +77,11 @@ impl<'a> Writer<'a> {
         for size in detour.into_iter().chain([size]) {
             let (name, request) = (&self.volume.name, ResizeVolume { size, force: size < now });
             let resize = requests::resize_volume(name, &request, Some(&holder(&self.id)));
-            self.cluster.send(resize).await?;
+            match self.cluster.send(resize).await {
+                // A quota can refuse the detour. With quotas, the leader refuses a late shrink.
+                Err(failure) if failure.kind() == Conflict && detour == Some(size) => {}
+                result => _ = result?,
+            }
         }
         self.endpoint = self.cluster.resume_writer(&self.volume, &self.id).await??;
         Ok(())

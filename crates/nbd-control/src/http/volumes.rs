@@ -379,6 +379,7 @@ pub(super) async fn resize(
         force,
         now_ms,
         from: now.size,
+        branch: params.one("holder").map(|_| now.branch),
     };
     // Send `force` only if necessary. A delayed attempt then cannot shrink a volume that has grown
     // in the meantime.

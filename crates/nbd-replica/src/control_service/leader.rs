@@ -344,12 +344,19 @@ impl ControlLeader<'_> {
         &self,
         request: v1::ResizeVolumeRequest,
     ) -> Result<v1::ResizeVolumeReply, Status> {
-        let v1::ResizeVolumeRequest { volume, size, force, now_ms, from, .. } = request;
+        let v1::ResizeVolumeRequest { volume, size, force, now_ms, from, branch, .. } = request;
         let from = (from != 0).then_some(from);
         let volume = check::volume(volume)?;
         check::size(size)?;
         let command = command::encode_resize_volume(volume, from, size, force, now_ms);
         let admitted = self.admit(command).await?;
+        // In a cluster with quotas, `admitted` keeps rollbacks out until the outcome is known.
+        if let Some((branch, info)) = branch.zip(self.reader().volume(volume))
+            && wire::volume(&info).branch != branch
+        {
+            let text = "the volume keeps its size, because it was rolled back meanwhile";
+            return Err(refused(v1::Conflict::Changed, Some(&info), 0, text));
+        }
         let _snapshots = self.shard.group.space().snapshots.hold_snapshots(volume).await;
         // If the new end lies inside a block, shrinking needs space like a write-zeroes.
         let _reservation = match self.reader().volume(volume) {

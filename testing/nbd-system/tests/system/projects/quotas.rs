@@ -144,6 +144,20 @@ fn a_quota_holds_on_every_way() {
 }
 
 #[test]
+fn a_restore_shrinks_a_volume_at_a_full_quota() {
+    let site = Site::start();
+    let (port, tls) = (site.balancer.nbd_address().1, site.cluster.tls_flag("web").unwrap());
+    let backup = site.cluster.directory().join("backup");
+    let arguments = format!("{} --nbd localhost:{port} {tls}", backup.display());
+    site.set_quota(&json!({"quota": 2 * MIB}));
+    site.run("root", "volume create shop/db --size 1MiB");
+    site.run("root", &format!("backup {arguments}"));
+    site.run("root", "volume grow shop/db 2MiB");
+    site.run("root", &format!("restore {arguments} --overwrite"));
+    assert_eq!(site.shop()["provisioned"], MIB);
+}
+
+#[test]
 fn creations_at_once_in_four_shards_end_exactly_at_the_quota() {
     let site = Site::of(Cluster::builder().shards(&[&["n1"], &["n2"], &["n1"], &["n2"]]));
     site.set_quota(&json!({"quota": 21 * MIB}));

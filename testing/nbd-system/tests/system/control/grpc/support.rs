@@ -157,8 +157,15 @@ impl Caller {
     }
 
     pub(crate) fn resize(&self, volume: u64, size: u64, force: bool) -> Result<u64, Status> {
-        let request =
-            v1::ResizeVolumeRequest { target: target(), volume, size, force, now_ms: 5, from: 0 };
+        let request = v1::ResizeVolumeRequest {
+            target: target(),
+            volume,
+            size,
+            force,
+            now_ms: 5,
+            from: 0,
+            branch: None,
+        };
         let reply = self.call(|mut client| {
             let request = request.clone();
             async move { client.resize_volume(request).await }
