@@ -168,6 +168,28 @@ fn creations_at_once_in_four_shards_end_exactly_at_the_quota() {
 }
 
 #[test]
+fn a_grow_during_a_rename_stays_within_the_quota() {
+    let site = Site::start();
+    site.set_quota(&json!({"quota": 8 * MIB}));
+    let control = &site.control;
+    for round in 0..8 {
+        let old = name_in_shard(&format!("old{round}"), 0, 2);
+        let new = name_in_shard(&format!("shop/{round}"), round % 2, 2);
+        site.run("root", &format!("volume create {old} --size 1MiB"));
+        let send = |verb: &str, body: Value| {
+            let path = format!("/api/v1/volumes/{old}/{verb}");
+            let answer = control.send("POST", &path, &[ROOT], &body.to_string());
+            assert!(matches!(answer.status, 200 | 404 | 409 | 503), "{answer:?}");
+        };
+        thread::scope(|scope| {
+            scope.spawn(|| send("rename", json!({"name": new})));
+            scope.spawn(|| send("resize", json!({"size": 9 * MIB})));
+        });
+    }
+    assert!(site.shop()["provisioned"].as_u64().unwrap() <= 8 * MIB);
+}
+
+#[test]
 fn the_volumes_of_a_split_shard_count_once() {
     let site = Site::of(Cluster::builder().shards(&[&["n1"]]));
     site.set_quota(&json!({"max_volumes": 6}));
