@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use nbd_front::RunError;
 use nbd_map::MapFollower;
-use nbd_model::cluster_map::{MAP_SHARDS_MAX, NODES_MAX, REPLACE_AFTER_DEFAULT};
+use nbd_model::cluster_map::{MAP_BYTES_MAX, MAP_SHARDS_MAX, NODES_MAX, REPLACE_AFTER_DEFAULT};
 use nbd_model::command::encode_set_map;
 use nbd_model::{ClusterMap, FormatLevel, Outcome, ShardCopies, Term};
 use nbd_replica_core::group::handle::GroupHandle;
@@ -192,7 +192,8 @@ pub(super) fn not_leader() -> Status {
 async fn commit(group: &GroupHandle, expected: u64, map: &ClusterMap) -> Result<(), Status> {
     let command = encode_set_map(expected, map).ok_or_else(|| {
         Status::failed_precondition(format!(
-            "the cluster map holds at most {NODES_MAX} nodes and {MAP_SHARDS_MAX} shards"
+            "the cluster map holds at most {NODES_MAX} nodes and {MAP_SHARDS_MAX} shards, and \
+             {MAP_BYTES_MAX} bytes together with its access record, jobs, receivers and quotas"
         ))
     })?;
     match group.run(command).await {
