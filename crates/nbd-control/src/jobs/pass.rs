@@ -100,6 +100,7 @@ impl Pass {
             failed: unsaved.saturating_sub(queue.gone),
             uploaded_bytes: tally.note.uploaded_bytes,
             error: errors.into_iter().flatten().next(),
+            has_outage: queue.has_outage,
             missed: is_complete.then_some(volumes),
             matches_nothing,
             damaged: tally.note.damaged.clone(),

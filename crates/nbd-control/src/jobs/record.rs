@@ -67,6 +67,8 @@ pub(super) struct Outcome {
     pub(super) failed: u64,
     pub(super) uploaded_bytes: u64,
     pub(super) error: Option<String>,
+    /// The repository or the cluster has stopped answering this process.
+    pub(super) has_outage: bool,
     /// The covered volumes without a backup of this run. `None` if a shard did not list its own.
     pub(super) missed: Option<Vec<Volume>>,
     pub(super) matches_nothing: bool,

@@ -33,6 +33,9 @@ const PAUSE_MAX: Duration = Duration::from_mins(15);
 const STOP_GRACE: Duration = Duration::from_secs(25);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
+/// Each other control API asks for a free lease within this time.
+const HANDOVER: Duration = Duration::from_secs(2);
+
 /// How often a job whose labels match nothing looks for a volume.
 const MATCH_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -62,7 +65,8 @@ fn is_suited(api: &Api, job: &StoredJob) -> bool {
 struct Runner {
     api: Arc<Api>,
     name: String,
-    lease: Lease,
+    /// `None` while the others get their turn.
+    lease: Option<Lease>,
     tally: Arc<Mutex<Tally>>,
     /// Whether this process knows of volumes that the current run has left out.
     has_missed: bool,
@@ -74,7 +78,7 @@ struct Runner {
 impl Runner {
     fn new(api: Arc<Api>, name: &str) -> Self {
         Self {
-            lease: api.peers.lease(&topic(name)),
+            lease: Some(api.peers.lease(&topic(name))),
             api,
             name: name.to_owned(),
             tally: Arc::default(),
@@ -88,7 +92,7 @@ impl Runner {
     /// Returns the job's name once this process has no part in it any more.
     async fn run(mut self) -> String {
         while let Some(job) = self.job() {
-            if !self.lease.is_held() {
+            if !self.has_lease() {
                 self.follow(&job);
             } else if let Err(error) = self.step(job).await {
                 let cause = &error.problem().detail;
@@ -106,8 +110,30 @@ impl Runner {
         job.filter(|job| !self.api.shutdown.has_started() && is_suited(&self.api, job))
     }
 
+    fn has_lease(&self) -> bool {
+        self.lease.as_ref().is_some_and(Lease::is_held)
+    }
+
+    /// Lets another control API try, because the cause of a failure may be on this machine.
+    async fn hand_over(&mut self) {
+        if self.api.peers.names().len() > 1 {
+            self.lease = None;
+            sleep(HANDOVER).await;
+            self.lease = Some(self.api.peers.lease(&topic(&self.name)));
+        }
+    }
+
+    /// Forgets the work and the pauses of an earlier run.
+    fn enter(&mut self, run: RunId) {
+        if self.note().run != run {
+            self.tally = Arc::new(Mutex::new(Tally::new(run)));
+            (self.has_missed, self.pause, self.retry_at) = (false, PAUSE_MIN, Instant::now());
+        }
+    }
+
     /// Remembers how far the holder of the lease is, because its note ends with it.
-    fn follow(&self, job: &StoredJob) {
+    fn follow(&mut self, job: &StoredJob) {
+        self.enter(job.run_id());
         self.api.peers.withdraw(&topic(&self.name));
         if let Some(note) = views::note(&self.api, job) {
             *self.tally.lock() = Tally::continuing(note);
@@ -121,10 +147,7 @@ impl Runner {
             job = self.change(job.run_id(), |job| job.start_if_due(now)).await?;
         }
         let run = job.run_id();
-        if self.note().run != run {
-            self.tally = Arc::new(Mutex::new(Tally::new(run)));
-            (self.has_missed, self.pause, self.retry_at) = (false, PAUSE_MIN, Instant::now());
-        }
+        self.enter(run);
         if job.matches_nothing && self.match_at <= Instant::now() {
             self.match_at = Instant::now() + MATCH_INTERVAL;
             if volumes::count(&self.api, &job.settings.labels).await > Some(0) {
@@ -141,6 +164,9 @@ impl Runner {
         };
         if has_work && let Some(outcome) = self.pass(&job).await {
             self.end(&job, &outcome).await?;
+            if outcome.has_outage || (outcome.failed > 0 && outcome.succeeded == 0) {
+                self.hand_over().await;
+            }
         }
         Ok(())
     }
@@ -151,7 +177,7 @@ impl Runner {
         let stop = CancellationToken::new();
         let pass = Pass { api, job: job.clone(), tally, stop: stop.clone() };
         let mut work = pin!(self.api.copies.run(Box::pin(pass.run())));
-        while self.lease.is_held() && self.job().is_some_and(|it| it.wants(job.run_id())) {
+        while self.has_lease() && self.job().is_some_and(|it| it.wants(job.run_id())) {
             if let Ok(outcome) = timeout(TICK, &mut work).await {
                 return Some(outcome);
             }
