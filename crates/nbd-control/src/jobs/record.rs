@@ -130,7 +130,7 @@ impl Jobs {
                 }
                 // The coverage stays, because new settings make no backup.
                 (job.settings, job.added, job.started) = (settings.clone(), now, now);
-                if job.is_overdue(now) {
+                if job.is_overdue(now) || job.is_overdue(job.next_run(now)) {
                     job.request();
                 }
             }

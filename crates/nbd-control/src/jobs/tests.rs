@@ -127,6 +127,15 @@ fn new_settings_restart_the_run_and_end_no_warning() {
 }
 
 #[test]
+fn a_shorter_period_starts_a_run_before_the_job_is_overdue() {
+    for (now, is_due) in [(5, false), (15, true)] {
+        let mut stored = Jobs { jobs: vec![added(&every(3600), minute(0))] };
+        stored.add(&every(600), true, minute(now)).unwrap();
+        assert_eq!(stored.jobs[0].is_due(minute(now)), is_due);
+    }
+}
+
+#[test]
 fn a_job_that_never_runs_or_hangs_is_overdue() {
     let mut job = added(&every(600), minute(0));
     assert!(kinds(&job, 20).is_empty());
