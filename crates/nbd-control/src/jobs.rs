@@ -21,7 +21,7 @@ mod volumes;
 
 use tokio::sync::Semaphore;
 
-pub(crate) use self::changes::{add, cancel, remove, request};
+pub(crate) use self::changes::{add, cancel, record_departures, remove, request};
 pub(crate) use self::health::warnings;
 use self::record::Jobs;
 pub(crate) use self::runner::keep;

@@ -21,6 +21,7 @@ use super::location::{percent_encode, with_location};
 use super::revocation::Revocation;
 use super::{claims, clones};
 use crate::cluster::{CallError, Conflict};
+use crate::jobs;
 use crate::limits::TRACED_MAX;
 use crate::service::events::name_beside;
 use crate::service::idempotency::IdempotencyKey;
@@ -244,6 +245,7 @@ pub(super) async fn update(
     let (shard, found) = find(&api, &name, deadline).await?;
     let before = found.volume.ok_or_else(|| incomplete(shard))?;
     let (volume, revocation) = (before.id, Revocation::new(rules, &before));
+    jobs::record_departures(&api, &volume_view(shard, before.clone()), &labels).await?;
     // The newest feature comes first, so that a shard that is too old for it changes nothing.
     let mut changed = None;
     if !limits.is_empty() {

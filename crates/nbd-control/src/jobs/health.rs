@@ -7,8 +7,8 @@ use super::record::{Jobs, StoredJob};
 use super::views::summary;
 use crate::service::state::Api;
 
-/// Nothing shows when a person has dealt with damage, so its warning ends after this time.
-const DAMAGE_SHOWN: SignedDuration = SignedDuration::from_hours(24);
+/// Nothing shows when a person has dealt with a past incident, so its warning ends after this time.
+const INCIDENT_SHOWN: SignedDuration = SignedDuration::from_hours(24);
 
 pub(crate) fn warnings(api: &Api) -> Vec<HealthWarning> {
     api.stored::<Jobs>().jobs.iter().flat_map(|job| of_job(job, Timestamp::now())).collect()
@@ -41,10 +41,18 @@ pub(super) fn of_job(job: &StoredJob, now: Timestamp) -> Vec<HealthWarning> {
         warn("job_overdue", message, advice);
     }
     if let Some((found, volume)) = &job.damage
-        && now.duration_since(*found).abs() < DAMAGE_SHOWN
+        && now.duration_since(*found).abs() < INCIDENT_SHOWN
     {
         let advice = "the data was stored again; `nbdctl repo check` shows the affected backups";
         warn("backup_damaged", damage(job, volume), advice);
+    }
+    if let Some((left, volume)) = &job.departure
+        && now.duration_since(*left).abs() < INCIDENT_SHOWN
+    {
+        let message = format!("a project has taken volume {volume} out of the backup job {name}");
+        let advice = "if it needs backups, set its label again. `nbdctl events` shows all changes \
+                      of labels. This warning ends after a day";
+        warn("volume_left_job", message, advice);
     }
     all
 }

@@ -45,6 +45,8 @@ pub(super) struct StoredJob {
     pub(super) matches_nothing: bool,
     /// When a run last found damage, and in the backups of which volume.
     pub(super) damage: Option<(Timestamp, String)>,
+    /// When a project last took a volume out of the job, and which one.
+    pub(super) departure: Option<(Timestamp, String)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

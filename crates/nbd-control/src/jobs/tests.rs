@@ -213,6 +213,7 @@ fn the_largest_results_fit_into_the_record() {
     let mut job = added(&every(60), minute(0));
     job.runs.push((u64::MAX / 2, RunState::Done));
     assert!((1..20).all(|now| run(&mut job, minute(now), &outcome)));
+    job.departure.clone_from(&job.damage);
     let bytes = serde_json::to_vec(&job).unwrap().len() + SETTINGS_BYTES_MAX;
     assert!(bytes * JOBS_MAX < RECORD_BYTES_MAX, "{bytes}");
 }

@@ -35,6 +35,15 @@ fn no_label_or_description_hides_a_missing_backup() {
         shop.run("volume set shop/db --description orders");
         admin.run("job run often --wait");
         admin.wait("health", |health| warning(health, "job_overdue").is_none());
+
+        admin.run("job add gold --repo offsite --every 7d --label tier=gold");
+        for (shell, volume) in [(admin, "shop/claim"), (shop, "shop/db")] {
+            shop.run(&format!("volume label {volume} tier=gold"));
+            shell.run(&format!("volume label {volume} tier=silver"));
+        }
+        admin.wait("health", |it| {
+            warning(it, "volume_left_job").is_some_and(|it| it.contains("shop/db"))
+        });
     });
 }
 
