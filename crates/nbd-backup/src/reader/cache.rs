@@ -154,3 +154,28 @@ impl Pieces {
 pub(super) fn weight(piece: &Piece) -> u64 {
     u64::from(piece.place.length) + CACHE_ENTRY_BYTES
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use crate::testing::{CHUNK, Fault, World};
+
+    fn in_new_runtime<T>(work: impl Future<Output = T>) -> T {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let limited = async { tokio::time::timeout(Duration::from_mins(1), work).await };
+        runtime.block_on(limited).unwrap()
+    }
+
+    #[test]
+    fn a_download_is_repeated_after_its_runtime_has_ended() {
+        let world = in_new_runtime(World::new(CHUNK));
+        world.volume.write(0, b"data");
+        let backup = in_new_runtime(world.backup()).unwrap().backup;
+        // The first request opens the repository. The second never gets an answer.
+        let process = world.process(Fault::Delay, 1);
+        let reader = in_new_runtime(process.open()).reader(&backup);
+        assert!(in_new_runtime(process.gate.run_to_fault(reader.read(0, vec![0; 4]))));
+        assert_eq!(in_new_runtime(reader.read(0, vec![0; 4])).unwrap(), b"data");
+    }
+}
