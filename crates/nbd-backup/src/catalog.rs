@@ -10,8 +10,8 @@ use crate::{Backup, Error, Repository, Result, VolumeId};
 
 /// The names that the volumes of a repository have and had.
 #[derive(Debug)]
-pub struct Catalog<'a> {
-    repository: &'a Repository,
+pub struct Catalog {
+    repository: Repository,
     /// Each directory, with its newest sound backup.
     directories: Vec<(VolumeId, Result<Option<Backup>>)>,
     /// The names that [`Self::search`] has found in older manifests.
@@ -23,7 +23,7 @@ impl Repository {
     ///
     /// # Errors
     /// The store fails.
-    pub async fn catalog(&self) -> Result<Catalog<'_>> {
+    pub async fn catalog(&self) -> Result<Catalog> {
         let newest = |volume: VolumeStore| async move {
             for name in volume.list_complete().await?.into_iter().rev() {
                 if let Ok(backup) = catch_damage(volume.read_manifest(name).await)? {
@@ -33,11 +33,11 @@ impl Repository {
             Ok(None)
         };
         let directories = self.survey(newest).await?;
-        Ok(Catalog { repository: self, directories, older_names: Vec::new() })
+        Ok(Catalog { repository: self.clone(), directories, older_names: Vec::new() })
     }
 }
 
-impl Catalog<'_> {
+impl Catalog {
     /// The newest sound backup of each volume.
     pub fn newest(&self) -> impl Iterator<Item = &Backup> {
         self.directories.iter().filter_map(|(_, newest)| newest.as_ref().ok()?.as_ref())

@@ -3,11 +3,13 @@
 //! - `changes`: adds and removes them.
 //! - `reach`: which control APIs can use each of them, and the warnings about that.
 //! - `search`: lists and finds backups.
+//! - `scans`: shares the slow part of a search among requests.
 //! - `questions`: lets other control APIs do what needs their machine.
 
 mod changes;
 mod questions;
 mod reach;
+mod scans;
 pub(crate) mod search;
 
 use std::collections::BTreeMap;
@@ -15,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_backup::store::{Location, PortableSettings, StoreErrorKind};
-use nbd_backup::{Error, Id, Key, Repository};
+use nbd_backup::{Catalog, Error, Id, Key, Repository};
 use nbd_model::cluster_map::RecordKind;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 
 pub(crate) use self::changes::{add, remove};
 use self::reach::Reach;
@@ -38,21 +40,13 @@ pub(crate) const CAUSE_CHARS_MAX: usize = 500;
 /// All that a project learns of a repository's failure, whose text names paths and servers.
 pub(crate) const HIDDEN_CAUSE: &str = "the repository cannot be read: ask an admin of the cluster";
 
-/// Each search holds the newest manifest of each volume, and sends 16 requests at once.
-const SEARCHES_MAX: usize = 2;
-
 /// What the requests of one process share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct State {
-    searches: Semaphore,
+    /// By the revision of their entry, so that a repository that hangs delays no other.
+    scans: Mutex<BTreeMap<u64, scans::Slot<(Repository, Catalog)>>>,
     /// The notes of a process have room for one question.
     asking: Mutex<()>,
-}
-
-impl Default for State {
-    fn default() -> Self {
-        Self { searches: Semaphore::new(SEARCHES_MAX), asking: Mutex::default() }
-    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

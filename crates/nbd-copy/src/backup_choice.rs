@@ -68,7 +68,7 @@ impl BackupChoice {
     async fn find_named(
         &self,
         repository: &Repository,
-        catalog: &Catalog<'_>,
+        catalog: &Catalog,
         name: &str,
         progress: &Progress,
     ) -> Result<Option<Backup>, Failure> {

@@ -1,6 +1,7 @@
 //! Adds and removes repositories.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -38,7 +39,7 @@ impl Question for Access {
     const PATIENCE: Duration = CHECK_PATIENCE;
     type Answer = Id;
 
-    fn answer(self, api: &Api) -> BoxFuture<'_, Reply<Self>> {
+    fn answer(self, api: &Arc<Api>) -> BoxFuture<'_, Reply<Self>> {
         Box::pin(async move {
             let repository = self.open(api).await?;
             let id = repository.id();
@@ -139,7 +140,7 @@ fn secrets_of(
 }
 
 /// The ID that this control API finds, or else another one.
-async fn try_out(api: &Api, access: &Access) -> Result<Id, ErrorResponse> {
+async fn try_out(api: &Arc<Api>, access: &Access) -> Result<Id, ErrorResponse> {
     let deadline = Instant::now() + TRIAL_TIME;
     let cause = match ask_here(api, access.clone()).await {
         Ok(id) => return Ok(id),

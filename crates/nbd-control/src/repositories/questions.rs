@@ -1,6 +1,7 @@
 //! Asks other control APIs through the notes, which needs neither their address nor a token.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -26,7 +27,7 @@ pub(super) trait Question: Serialize + DeserializeOwned + Send + Sync + 'static 
     const PATIENCE: Duration;
     type Answer: Serialize + DeserializeOwned + Send + Sync + 'static;
 
-    fn answer(self, api: &Api) -> BoxFuture<'_, Reply<Self>>;
+    fn answer(self, api: &Arc<Api>) -> BoxFuture<'_, Reply<Self>>;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -49,7 +50,7 @@ impl Drop for Published<'_> {
 }
 
 /// The reply of this process.
-pub(super) async fn ask_here<Q: Question>(api: &Api, question: Q) -> Reply<Q> {
+pub(super) async fn ask_here<Q: Question>(api: &Arc<Api>, question: Q) -> Reply<Q> {
     timeout(Q::PATIENCE, question.answer(api)).await.unwrap_or_else(|_| Err(too_slow(Q::PATIENCE)))
 }
 
@@ -79,7 +80,7 @@ pub(super) async fn ask<Q: Question>(
 }
 
 /// Publishes each reply for as long as its question stands. Never returns.
-pub(super) async fn keep_answering<Q: Question>(api: &Api) {
+pub(super) async fn keep_answering<Q: Question>(api: &Arc<Api>) {
     let mut replies: Replies<Q> = BTreeMap::new();
     let mut work = FuturesUnordered::<BoxFuture<'_, (u64, Reply<Q>)>>::new();
     loop {

@@ -4,6 +4,7 @@
 //! new project no earlier content, and the old project no later content.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -11,11 +12,11 @@ use nbd_access::Principal;
 use nbd_api::Timestamp;
 use nbd_backup::{Backup, Catalog, Error, Id, Repository, VolumeId};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::questions::{Question, Reply, ask, ask_here};
 use super::reach::Reach;
-use super::{Entry, HIDDEN_CAUSE, json_bytes};
+use super::{Entry, HIDDEN_CAUSE, json_bytes, scans};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 use crate::service::state::Api;
@@ -25,6 +26,11 @@ const NOTE_BYTES_MAX: usize = 10 << 10;
 
 /// A question and its answer each need up to two seconds.
 const TRAVEL_TIME: Duration = Duration::from_secs(5);
+
+/// Leaves a part of a search's time for the backups of its volume.
+const SCAN_PATIENCE: Duration = Duration::from_secs(16);
+
+const STILL_SCANNING: &str = "the control API is still reading it; try again in a minute";
 
 /// Which backups to find.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -94,9 +100,12 @@ pub(crate) async fn find(
         _ => ask_here(api, search).await,
     };
     reply.map_err(|cause| {
+        let known = reach.failed.get(api.peers.name());
+        let known = known.filter(|_| cause == STILL_SCANNING && reach.reached.is_empty());
+        let cause = known.unwrap_or(&cause);
         ErrorResponse::unavailable(match api.caller.project {
-            Some(_) => HIDDEN_CAUSE.to_owned(),
-            None => format!("cannot search the repository {repository}: {cause}"),
+            Some(_) if cause != STILL_SCANNING => HIDDEN_CAUSE.to_owned(),
+            _ => format!("cannot search the repository {repository}: {cause}"),
         })
     })
 }
@@ -121,27 +130,42 @@ impl Question for Search {
     const PATIENCE: Duration = Duration::from_secs(20);
     type Answer = Found;
 
-    fn answer(self, api: &Api) -> BoxFuture<'_, Reply<Self>> {
+    fn answer(self, api: &Arc<Api>) -> BoxFuture<'_, Reply<Self>> {
         Box::pin(async move {
             let entry = Entry::named(api, &self.repository);
             let entry = entry.map_err(|error| error.problem().detail.clone())?;
-            let _turn = api.repositories.searches.acquire().await;
-            let repository = entry.open(api).await?;
-            api.copies.run(self.run(repository)).await.map_err(|error| entry.access.explain(&error))
+            let slot = {
+                let mut slots = api.repositories.scans.lock().await;
+                slots.retain(|_, slot| Arc::strong_count(slot) > 1);
+                Arc::clone(slots.entry(entry.revision).or_default())
+            };
+            let shared = scans::share(slot, scan(Arc::clone(api), entry.clone()));
+            let shared = timeout(SCAN_PATIENCE, shared).await;
+            let (scanned, _turn) = shared.map_err(|_| STILL_SCANNING.to_owned())??;
+            api.copies.run(self.run(scanned)).await.map_err(|error| entry.access.explain(&error))
         })
     }
 }
 
+async fn scan(api: Arc<Api>, entry: Entry) -> Result<(Repository, Catalog), String> {
+    let repository = entry.open(&api).await?;
+    let reader = repository.clone();
+    let catalog = api.copies.run(async move { reader.catalog().await }).await;
+    // Its request may be gone.
+    let catalog = catalog.inspect_err(|error| tracing::warn!(%error, "cannot list the backups"));
+    Ok((repository, catalog.map_err(|error| entry.access.explain(&error))?))
+}
+
 impl Search {
-    async fn run(self, repository: Repository) -> Result<Found, Error> {
-        let catalog = repository.catalog().await?;
+    async fn run(self, scanned: Arc<(Repository, Catalog)>) -> Result<Found, Error> {
+        let (repository, catalog) = &*scanned;
         let candidates = match &self.wanted {
-            Wanted::Volumes { .. } => summaries(&repository, catalog.newest()),
+            Wanted::Volumes { .. } => summaries(repository, catalog.newest()),
             Wanted::Newest { volume, at } => {
-                summaries(&repository, &catalog.find(volume, *at).await?)
+                summaries(repository, &catalog.find(volume, *at).await?)
             }
             Wanted::Backups { volume, .. } | Wanted::WithId { volume, .. } => {
-                history(&repository, &catalog, volume).await?
+                history(repository, catalog, volume).await?
             }
         };
         Ok(self.select(candidates))
@@ -189,7 +213,7 @@ impl Wanted {
 /// The backups under `name`, and the earlier ones of the volumes that were renamed to it.
 async fn history(
     repository: &Repository,
-    catalog: &Catalog<'_>,
+    catalog: &Catalog,
     name: &str,
 ) -> Result<Vec<Summary>, Error> {
     let directories = Vec::from_iter(catalog.named(name));

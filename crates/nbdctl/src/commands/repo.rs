@@ -206,7 +206,7 @@ impl Selection {
 /// The volumes that have or had `name`, or else the one with this identity. Each comes with its
 /// present name, or with `name` if the user has given the identity.
 async fn find_volumes(
-    catalog: &mut Catalog<'_>,
+    catalog: &mut Catalog,
     all: &[VolumeId],
     name: &str,
 ) -> Result<Vec<(VolumeId, String)>, Failure> {
