@@ -144,20 +144,42 @@ impl Repository {
     pub async fn find(&self, volume: VolumeId, at: Option<Timestamp>) -> Result<Option<Backup>> {
         let volume = self.volume(volume);
         let mut names = volume.list_complete().await?;
-        while let Some(name) = names.pop() {
-            match catch_damage(volume.read_manifest(name).await)? {
-                Ok(it) if at.is_none_or(|at| it.snapshot.created <= at) => return Ok(Some(it)),
-                Ok(_) => {}
-                Err(damage) => {
-                    // A prune may have deleted it in favour of a newer one.
-                    names = volume.list_complete().await?;
-                    if names.contains(&name) {
-                        return Err(damage.into());
+        // Most callers want the newest, but thousands can lie after an early time.
+        let mut count = 1;
+        while !names.is_empty() {
+            let mut newest = names.split_off(names.len().saturating_sub(count));
+            newest.reverse();
+            count = 2 * newest.len();
+            let mut manifests = volume.read_manifests(newest);
+            while let Some((name, manifest)) = manifests.next().await {
+                match catch_damage(manifest)? {
+                    Ok(it) if at.is_none_or(|at| it.snapshot.created <= at) => return Ok(Some(it)),
+                    Ok(_) => {}
+                    Err(damage) => {
+                        // Reads that nobody polls must not keep their connections.
+                        drop(manifests);
+                        // A prune may have deleted it in favour of a newer one.
+                        names = volume.list_complete().await?;
+                        if names.contains(&name) {
+                            return Err(damage.into());
+                        }
+                        break;
                     }
                 }
             }
         }
         Ok(None)
+    }
+
+    /// The complete and sound backup with this ID. Reads no other manifest.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn find_id(&self, volume: VolumeId, id: Id) -> Result<Option<Backup>> {
+        let volume = self.volume(volume);
+        let name = volume.list_complete().await?.into_iter().find(|name| name.id == id);
+        let Some(name) = name else { return Ok(None) };
+        Ok(catch_damage(volume.read_manifest(name).await)?.ok())
     }
 }
 

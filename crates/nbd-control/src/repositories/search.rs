@@ -164,8 +164,9 @@ impl Search {
             Wanted::Newest { volume, at } => {
                 summaries(repository, &catalog.find(volume, *at).await?)
             }
-            Wanted::Backups { volume, .. } | Wanted::WithId { volume, .. } => {
-                history(repository, catalog, volume).await?
+            Wanted::Backups { volume, .. } => history(repository, catalog, volume, None).await?,
+            Wanted::WithId { volume, id } => {
+                history(repository, catalog, volume, Some(*id)).await?
             }
         };
         Ok(self.select(candidates))
@@ -215,11 +216,15 @@ async fn history(
     repository: &Repository,
     catalog: &Catalog,
     name: &str,
+    only: Option<Id>,
 ) -> Result<Vec<Summary>, Error> {
     let directories = Vec::from_iter(catalog.named(name));
     let mut found = Vec::new();
     for (directory, present_name) in directories {
-        let mut backups = repository.list(directory).await?.backups;
+        let mut backups = match only {
+            Some(id) => Vec::from_iter(repository.find_id(directory, id).await?),
+            None => repository.list(directory).await?.backups,
+        };
         backups.retain(|it| present_name == name || it.volume == name);
         found.extend(summaries(repository, &backups));
     }

@@ -181,8 +181,7 @@ async fn copy(
     cluster: ManagedCluster,
 ) -> Result<Report, Failure> {
     let Restore { directory, backup: id, volume: name, is_copy, overwrite, .. } = restore;
-    let backups = repository.list(directory).await?.backups;
-    let backup = backups.into_iter().find(|it| it.id == id).ok_or_else(|| {
+    let backup = repository.find_id(directory, id).await?.ok_or_else(|| {
         Failure::new(FailureKind::NotFound, "the backup was pruned or damaged; use another one")
     })?;
     run_one(&repository, &backup, &Target { name, is_copy, overwrite }, &cluster).await
