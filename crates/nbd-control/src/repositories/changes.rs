@@ -30,8 +30,9 @@ const SECRETS_BYTES_MAX: usize = 8 << 10;
 /// For the attempts of all control APIs. An HTTP connection may be idle for 30 s.
 const TRIAL_TIME: Duration = Duration::from_secs(19);
 
-/// How long the reply waits until each control API has checked the new entry.
-const SPREAD_TIME: Duration = Duration::from_secs(5);
+/// Until this age of a request, its reply waits for each control API to check the new entry. One
+/// behind a firewall needs [`CHECK_PATIENCE`].
+const REPLY_TIME: Duration = Duration::from_secs(24);
 
 impl Question for Access {
     const TOPIC: &'static str = "repository-trial";
@@ -50,7 +51,7 @@ impl Question for Access {
 
 /// Stores a repository, if at least one control API can open it and write to it.
 pub(crate) async fn add(api: &Scope, request: AddRepository) -> Result<Repository, ErrorResponse> {
-    let name = request.name.as_str();
+    let (name, began) = (request.name.as_str(), Instant::now());
     check_name("/name", name)?;
     let location = parse_location(&request.location)?;
     let known = Entry::named(api, name).ok();
@@ -82,11 +83,18 @@ pub(crate) async fn add(api: &Scope, request: AddRepository) -> Result<Repositor
         let message = format!("{verb} the repository {name} at {}", entry.access.location);
         api.record(Event::new(&format!("repository_{verb}"), message));
     }
-    let stored_at = Instant::now();
-    while !Reach::of(api, &entry).pending.is_empty() && stored_at.elapsed() < SPREAD_TIME {
+    while !Reach::of(api, &entry).pending.is_empty() && began.elapsed() < REPLY_TIME {
         sleep(POLL_INTERVAL).await;
     }
-    Ok(entry.view(api, name))
+    let (reach, mut view) = (Reach::of(api, &entry), entry.view(api, name));
+    for peer in api.peers.names() {
+        if reach.pending.contains(&peer) {
+            view.warnings.push(format!("{peer} is still trying it: see `nbdctl repo list` later"));
+        } else if !reach.reached.contains(&peer) && !reach.failed.contains_key(&peer) {
+            view.warnings.push(format!("{peer} cannot use it without a sealing key"));
+        }
+    }
+    Ok(view)
 }
 
 /// Forgets a repository and its secrets. Its backups stay.
