@@ -87,7 +87,11 @@ pub(super) async fn cancel(
     }
     match operation.kind {
         OperationKind::Backup => jobs::cancel(&api, &text).await?,
-        OperationKind::Restore => restores::cancel(&api, &text).await?,
+        OperationKind::Restore => {
+            // It has an event of its own, which the volume's project can see.
+            restores::cancel(&api, &text).await?;
+            return Ok(Json(find_operation(&api, &text).await?));
+        }
         _ => undo(&api, &fetch_operation(&api, &text).await?.0).await?,
     }
     let message = format!("cancelled operation {}", operation.id);
