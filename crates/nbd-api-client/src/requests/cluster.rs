@@ -85,6 +85,11 @@ pub fn operations() -> List<Operation> {
     Request::get(Url::new("/operations"))
 }
 
+/// Also lists backups and restores. A control API of a release without them refuses this.
+pub fn operations_with_backups() -> List<Operation> {
+    Request::get(Url::new("/operations").with("backups", true))
+}
+
 pub fn operation(id: &str) -> Request<Operation> {
     Request::get(Url::new("/operations").then(id))
 }

@@ -31,20 +31,23 @@ use crate::{jobs, restores};
 /// Lists the running operations. A project sees only the flattens and restores of its volumes.
 #[utoipa::path(
     get, path = "/operations", tag = "operations", operation_id = "listOperations",
+    params(("backups" = Option<bool>, Query, description = "Also lists backups and restores.")),
     responses((status = 200, description = "The running operations.", body = Page<Operation>))
 )]
 pub(super) async fn list(
     api: Scope,
     params: Params,
 ) -> Result<Json<Page<Operation>>, ErrorResponse> {
-    params.none()?;
+    params.only(&["backups"], &[])?;
+    // Older clients cannot parse a list with these kinds.
+    let with_backups = params.flag("backups")?;
     let overview = Overview::with_plan(&api.cluster, api.list_deadline()).await;
     let (mut items, missing_shards) = (overview.running(), overview.missing());
     items.retain(|operation| match operation.id.parse() {
         Ok(OperationId::Flatten { volume }) => api.caller.manages(&volume),
         _ => api.caller.project.is_none(),
     });
-    items.extend(recorded(&api).filter(|it| it.state == OperationState::Running));
+    items.extend(recorded(&api).filter(|it| with_backups && it.state == OperationState::Running));
     Ok(Json(Page { items, next: None, missing_shards }))
 }
 

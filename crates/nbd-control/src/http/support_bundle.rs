@@ -79,6 +79,7 @@ pub(super) async fn get(api: Scope, params: Params) -> Result<Response, ErrorRes
     params.none()?;
     let (state, none) = (|| State(Arc::clone(&api)), || Params::new(Vec::new()));
     let long = || Params::new(vec![("limit".to_owned(), PAGE_MAX.to_string())]);
+    let with_backups = Params::new(vec![("backups".to_owned(), true.to_string())]);
     let names = Vec::from_iter(api.cluster.config().nodes().iter().map(|it| it.name.to_string()));
     let of_node = |name| nodes::diagnostics(state(), Segments(name), none());
     let parts = tokio::join!(
@@ -87,7 +88,7 @@ pub(super) async fn get(api: Scope, params: Params) -> Result<Response, ErrorRes
         Box::pin(upgrade::get(state(), none())),
         Box::pin(nodes::list(state(), none())),
         Box::pin(shards::list(state(), none())),
-        Box::pin(operations::list(api.clone(), none())),
+        Box::pin(operations::list(api.clone(), with_backups)),
         Box::pin(placement::plan(state(), none())),
         Box::pin(volume_list::list(api.clone(), long())),
         Box::pin(sessions::list(api.clone(), long())),

@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use nbd_api::{Operation, OperationState};
+use nbd_service::exit::USAGE;
 use nbd_service::stderr;
 
 use crate::api::{ApiFlags, ApiResponse, ListScope, Reply, WatchEvent, requests};
@@ -79,13 +80,15 @@ pub(crate) fn cancel(mut context: CommandContext, id: &str) -> Result<(), Failur
 }
 
 fn list(mut context: CommandContext) -> Result<(), Failure> {
-    let columns = vec![
-        Column::left("OPERATION"),
-        Column::left("STATE"),
-        Column::left("PROGRESS"),
-        Column::left("MESSAGE"),
-    ];
-    context.list(&requests::operations(), ListScope::Unpaged, columns, |_, operation| {
+    let columns = || {
+        vec![
+            Column::left("OPERATION"),
+            Column::left("STATE"),
+            Column::left("PROGRESS"),
+            Column::left("MESSAGE"),
+        ]
+    };
+    let row = |_: &Output, operation: &Operation| -> Vec<Cell> {
         let progress = operation.progress.as_ref().map(progress_counts);
         vec![
             human::visible(&operation.id).into(),
@@ -93,7 +96,14 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
             progress.map_or_else(Cell::none, Cell::from),
             human::visible(&operation.message).into(),
         ]
-    })
+    };
+    match context.list(&requests::operations_with_backups(), ListScope::Unpaged, columns(), row) {
+        // An older control API refuses the parameter.
+        Err(failure) if failure.code() == USAGE => {
+            context.list(&requests::operations(), ListScope::Unpaged, columns(), row)
+        }
+        listed => listed,
+    }
 }
 
 fn state(state: OperationState) -> Cell {

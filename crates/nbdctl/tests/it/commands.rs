@@ -179,7 +179,7 @@ fn words_of_other_tools_are_understood() {
         ("node describe nbd-1-1", "GET /nodes/nbd-1-1"),
         ("shards ls --format json", "GET /shards"),
         ("session ls -o wide", "GET /sessions?limit=1000"),
-        ("operations ls -J", "GET /operations"),
+        ("operations ls -J", "GET /operations?backups=true"),
         ("cordon nbd-1-1", "POST /nodes/nbd-1-1/cordon"),
         ("drain nbd-1-1 --json", "POST /nodes/nbd-1-1/drain"),
         ("volume create -s 10Gi a", "POST /volumes"),
@@ -542,4 +542,14 @@ fn a_closed_pipe_exits_quietly() {
     }
     let run = run(&mut shell);
     assert_eq!((run.code, run.err.as_str()), (0, ""));
+}
+
+#[test]
+fn an_older_control_api_still_lists_its_operations() {
+    let fake = FakeApi::start();
+    let mut refusal: serde_json::Value = problem("malformed", 400, "refused").parse().unwrap();
+    refusal["errors"] = json!([{"field": "backups", "detail": "unknown parameter"}]);
+    fake.script("GET /operations?backups=true", 400, &[], &refusal.to_string());
+    assert!(run_against(&fake, &["operation", "list"]).succeeds().contains("resync-0-3"));
+    assert_eq!(fake.seen().len(), 2);
 }

@@ -91,7 +91,7 @@ impl FakeApi {
         format!("http://{}", self.address)
     }
 
-    /// Sets the response for `line`, such as `GET /volumes`. Query parameters are ignored.
+    /// Sets the response for `line`, such as `GET /volumes`. Without a query, it matches any.
     pub(crate) fn script(
         &self,
         line: &str,
@@ -160,7 +160,9 @@ async fn answer(
     let delay = {
         let mut world = world.lock().unwrap();
         world.seen.push(seen.clone());
-        if let Some((status, headers, body)) = world.scripted.get(&line) {
+        if let Some((status, headers, body)) =
+            world.scripted.get(&seen.line).or_else(|| world.scripted.get(&line))
+        {
             let mut response = Response::new(body.clone().into());
             *response.status_mut() = StatusCode::from_u16(*status).unwrap();
             for (name, value) in headers {

@@ -176,7 +176,7 @@ pub(super) async fn nodes(api: Scope, Extension(frame): Extension<Frame>) -> Res
 }
 
 pub(super) async fn operations(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
-    let listed = operations::list(api.clone(), params(&[]));
+    let listed = operations::list(api.clone(), params(&[("backups", "true")]));
     let (overview, listed) = tokio::join!(survey(&api), listed);
     let frame = with_health(frame, &api, &overview);
     Ok(html(&OperationsPage { frame, operations: listed?.0 }))
