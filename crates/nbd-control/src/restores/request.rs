@@ -3,6 +3,7 @@
 use nbd_api::repository::RestoreVolume;
 use nbd_api::{FillKind, Operation, ProblemType, Timestamp};
 use nbd_copy::At;
+use nbd_model::quota::Amount;
 use nbd_rpc::v1::Event;
 
 use super::operation;
@@ -82,7 +83,9 @@ async fn check_target(api: &Scope, restore: &Restore, size: u64) -> Result<(), E
         Err(error) if error.is_not_found() && name.contains(['@', '\0']) => {
             return Err(ErrorResponse::invalid("/new_name", "must not contain @ or NUL"));
         }
-        Err(error) if error.is_not_found() => return api.check_quota(name, size).await,
+        Err(error) if error.is_not_found() => {
+            return api.check_quota(name, Amount::volume(size)).await;
+        }
         found => found?,
     };
     let volume = volume_view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
@@ -98,6 +101,9 @@ async fn check_target(api: &Scope, restore: &Restore, size: u64) -> Result<(), E
         }
         None if reply.sessions > 0 => {
             (ProblemType::Conflict, "has attached clients: detach them first")
+        }
+        _ if size > volume.size => {
+            return api.check_quota(name, Amount { bytes: size - volume.size, volumes: 0 }).await;
         }
         _ => return Ok(()),
     };

@@ -58,16 +58,20 @@ impl Api {
         projects
     }
 
-    /// Fails if a new volume would not fit now, so that long work is refused before it begins.
+    /// Fails if `growth` would not fit now, so that long work is refused before it begins.
     /// Reserves nothing.
-    pub(crate) async fn check_quota(&self, name: &str, size: u64) -> Result<(), ErrorResponse> {
+    pub(crate) async fn check_quota(
+        &self,
+        name: &str,
+        growth: Amount,
+    ) -> Result<(), ErrorResponse> {
         let Some(project) = project_of(name) else { return Ok(()) };
         let quota = self.cluster.map().and_then(|map| map.quotas.get(project).copied());
         let Some(quota) = quota else { return Ok(()) };
         let mut projects = self.projects(Some(project)).await;
         let found = projects.entry(project);
         let present = Amount { bytes: found.provisioned, volumes: found.volumes };
-        quota.check(present, Amount::volume(size)).map_err(|excess| {
+        quota.check(present, growth).map_err(|excess| {
             ErrorResponse::new(ProblemType::LimitReached, excess.describe(project, ByteSize::new))
         })
     }

@@ -52,6 +52,7 @@ fn a_project_restores_only_its_own_backups_within_its_quota() {
     with_project(|admin, shop| {
         admin.import("orders", 1, "shop/db --create");
         admin.import("invoices", 1, "billing/db --create");
+        shop.run("volume set shop/db --iops 9000");
         admin.run("job add nightly --repo offsite --every 7d");
         let run = admin.json("job run nightly --wait");
         admin.run("project set shop --quota 2MiB");
@@ -78,6 +79,15 @@ fn a_project_restores_only_its_own_backups_within_its_quota() {
         shop.exits(&restore("shop/db --as billing/db --overwrite"), 5);
         shop.run(&restore("shop/db --as shop/first"));
         shop.prints(&restore("shop/db --as shop/second"), 3, "quota");
+        shop.run("volume resize shop/first 512KiB --allow-shrink");
+        admin.run("project set shop --quota 1536KiB");
+        let overwrite = restore("shop/db --as shop/first --overwrite");
+        shop.prints(&overwrite, 3, "quota");
+        // The admin's limit is below the saved one, and stays.
+        admin.run("project set shop --quota 2MiB");
+        admin.run("volume set shop/first --iops 5000");
+        shop.run(&overwrite);
+        assert_eq!(admin.json("volume show shop/first")["iops_limit"], 5000);
         assert_eq!(admin.column("volume list", "name"), ["billing/db", "shop/db", "shop/first"]);
         admin.assert_content("shop/first", "orders");
         admin.assert_content("billing/db", "invoices");
