@@ -76,6 +76,8 @@ pub(super) fn list(api_flags: &ApiFlags) -> Result<(), Failure> {
 fn row(_: &Output, repository: &Repository) -> Vec<Cell> {
     let Repository { name, location, reached_by, .. } = repository;
     let reached_by = match reached_by.as_slice() {
+        // A project sees neither the location nor the control APIs.
+        [] if location.is_empty() => Cell::none(),
         [] => Cell::new("none", Style::Bad),
         names => human::visible(&names.join(",")).into(),
     };
