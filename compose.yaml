@@ -189,7 +189,6 @@ services:
     volumes: ["nbd-3-1:/data"]
 
   # The API has no tokens here, so it ignores NBD_BIND and is published only to this machine.
-  # It waits for no replica, because it must report their outage.
   nbd-control:
     <<: [*image, *hardened]
     command: [nbd-control]
@@ -208,6 +207,14 @@ services:
     networks: [front, back]
     ports: ["127.0.0.1:${NBD_CONTROL_PORT:-8090}:8080"]
     healthcheck: *healthcheck
+    # It must report an outage of the replicas, so it does not wait for their health.
+    depends_on:
+      nbd-1-1: {condition: service_started}
+      nbd-1-2: {condition: service_started}
+      nbd-1-3: {condition: service_started}
+      nbd-2-1: {condition: service_started}
+      nbd-2-2: {condition: service_started}
+      nbd-2-3: {condition: service_started}
     volumes: ["nbd-control:/data"]
     stop_grace_period: 15s
     pids_limit: 512
