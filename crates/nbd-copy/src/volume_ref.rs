@@ -25,8 +25,9 @@ use crate::{ControlApi, Failure, NbdServers};
 pub const NBD_HINT: &str = "set the NBD address of the cluster with --nbd or NBDCTL_NBD";
 
 /// The hint for a client without certificates.
-pub const TLS_HINT: &str =
-    "get a TLS directory with `nbdctl ca issue client NAME`, and name it with --tls DIR";
+pub const TLS_HINT: &str = "\
+    run `nbdctl invite client NAME` in the cluster, and its `nbdctl join` line here; without \
+    invitations, `nbdctl ca issue client NAME` creates a directory for --tls DIR";
 
 /// Timeout for listing the exports of an NBD server.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);

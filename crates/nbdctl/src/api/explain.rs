@@ -83,8 +83,10 @@ fn explain_problem(
         (ProblemType::Forbidden, _) => {
             failure.hint("use a token with the admin role for this project, or for the cluster")
         }
-        (ProblemType::TlsRequired, _) if settings.server.is_https() => failure
-            .hint("`nbdctl ca issue admin NAME` creates a TLS directory; name it with --tls DIR"),
+        (ProblemType::TlsRequired, _) if settings.server.is_https() => failure.hint(
+            "run `nbdctl invite admin NAME` in the cluster, and its `nbdctl join` line here; \
+             without invitations, `nbdctl ca issue admin NAME` creates a directory for --tls DIR",
+        ),
         (ProblemType::TlsRequired, _) => {
             failure.hint("use --server https://HOST:PORT, and an admin's directory as --tls DIR")
         }
