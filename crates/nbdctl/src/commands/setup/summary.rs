@@ -50,7 +50,8 @@ pub(super) fn of_machine(
         let token = invite_machines(&client)?;
         return Ok(format!(
             "{place}\nIt keeps ONE copy until three machines have joined. Within 1 hour, run this \
-             on each:\n  nbdctl join {token}\n{console}\n"
+             on each:\n  nbdctl join {token}\n{console}\nNext: set up backups (`nbdctl job \
+             --help`) and notifications (`nbdctl notify --help`).\n"
         ));
     }
     // Machines that join at the same time have not seen each other before.
@@ -67,7 +68,7 @@ pub(super) fn of_machine(
 
 pub(super) fn of_client(layout: &Layout, kind: InvitationKind, progress: &Progress) -> String {
     let Progress { cluster, name, .. } = progress;
-    let next = if kind == InvitationKind::Admin { "volume list" } else { "attach VOLUME" };
+    let next = if kind == InvitationKind::Admin { "volume list" } else { "mount VOLUME DIR" };
     format!(
         "Joined cluster {cluster} as {name}, with TLS. The settings are in {}.\nNext: {} {next}\n",
         layout.nbdctl_file().display(),
