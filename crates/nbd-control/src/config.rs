@@ -29,9 +29,9 @@ const HTTP_GUARDED: &str = "0.0.0.0:8080";
     version,
     about = "The control API: volumes and the cluster, as JSON over HTTP",
     long_about = "The control API: volumes, sessions, shards and nodes of a cluster, as JSON over \
-                  HTTP. The service is stateless, so any number of processes can run. The API \
-                  reference is at /docs, the OpenAPI document at /openapi.json, and the web \
-                  console at /console."
+                  HTTP. It also runs backup jobs and sends notifications. Any number of \
+                  processes can run. The API reference is at /docs, the OpenAPI document at \
+                  /openapi.json, and the web console at /console."
 )]
 pub struct Args {
     /// The cluster file. If omitted, the cluster is read from NBD_SHARDS.

@@ -1,8 +1,8 @@
 //! The control API: manages volumes and the cluster with JSON over HTTP.
 //!
-//! The service is stateless, so any number of processes can run side by side. It translates HTTP
-//! requests into calls to the replicas' `Control` and `Admin` services. It contains no storage or
-//! Raft logic.
+//! It translates HTTP requests into calls to the replicas' `Control` and `Admin` services. It also
+//! runs backup jobs and sends notifications. Shard 0 has their state, so any number of processes
+//! can run side by side. The service contains no storage or Raft logic.
 //!
 //! ```text
 //!  HTTP ──▶ http::guard ──▶ a handler ──▶ cluster ──▶ any replica of the shard ──▶ its leader
