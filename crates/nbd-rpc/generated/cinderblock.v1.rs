@@ -4020,6 +4020,9 @@ pub struct ResizeVolumeRequest {
     /// delayed call from undoing later ones.
     #[prost(uint64, tag = "6")]
     pub from: u64,
+    /// Refuses the call unless the volume still has this `branch`, which a rollback changes.
+    #[prost(uint64, optional, tag = "7")]
+    pub branch: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResizeVolumeReply {
