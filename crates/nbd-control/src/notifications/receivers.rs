@@ -31,8 +31,11 @@ pub(crate) async fn add(api: &Scope, mut settings: AddReceiver) -> Result<Receiv
     };
     let new = StoredReceiver { public, settings: api.seal(&purpose, &settings)? };
     let is_new = api.change_stored(|record: &mut Notifications| {
-        if let Some(old) = record.receivers.get(name) {
-            if api.unseal::<AddReceiver>(&purpose, &old.settings)? == settings {
+        // A receiver whose key is lost gets replaced.
+        if let Some(old) = record.receivers.get(name)
+            && let Ok(old) = api.unseal::<AddReceiver>(&purpose, &old.settings)
+        {
+            if old == settings {
                 return Ok(false);
             }
             return Err(ErrorResponse::conflict(format!(

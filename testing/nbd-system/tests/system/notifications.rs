@@ -161,3 +161,15 @@ fn requests_obey_the_proxy_variables() {
     operator.run("notify test near", 0);
     near.inbox.wait_for("test");
 }
+
+#[test]
+fn adding_a_receiver_again_repairs_it_after_the_loss_of_the_sealing_key() {
+    let (cluster, mut operator) = start(builder());
+    let ops = add(&operator, "ops");
+    operator.0.kill_9();
+    fs::remove_file(cluster.directory().join("sealing.key")).unwrap();
+    operator.0.spawn();
+    wait_until("a failure", || operator.try_run("notify test ops").1.contains("sealing key"));
+    operator.run(&format!("notify add ops {}", ops.url("/hush-path")), 0);
+    operator.run("notify test ops", 0);
+}
