@@ -173,3 +173,14 @@ fn adding_a_receiver_again_repairs_it_after_the_loss_of_the_sealing_key() {
     operator.run(&format!("notify add ops {}", ops.url("/hush-path")), 0);
     operator.run("notify test ops", 0);
 }
+
+#[test]
+fn a_warning_that_only_another_control_api_sees_is_sent() {
+    let (cluster, operator) = start(builder());
+    let ops = add(&operator, "ops");
+    let file = cluster.directory().join("tokens");
+    fs::write(&file, "admin:a:kept\n").unwrap();
+    let _second = cluster.control_with(&[&flag("token-file", &file)]);
+    fs::write(&file, "admn:b:wrong\nadmin:a:kept\n").unwrap();
+    ops.inbox.wait_for("token_file_invalid");
+}
