@@ -34,6 +34,21 @@ fn invalid(field: &'static str, detail: impl Into<String>) -> InvalidReceiver {
     InvalidReceiver { field, detail: detail.into() }
 }
 
+/// Why a message has not reached everybody.
+#[derive(Debug)]
+pub struct SendError {
+    /// For people.
+    pub cause: String,
+    /// Some recipients of a mail have got it.
+    pub is_partial: bool,
+}
+
+impl From<String> for SendError {
+    fn from(cause: String) -> Self {
+        Self { cause, is_partial: false }
+    }
+}
+
 /// Where messages go. It has secrets, and therefore no `Debug`.
 pub struct Destination {
     url: Url,
@@ -76,28 +91,26 @@ impl Destination {
     }
 
     /// Makes one attempt.
-    ///
-    /// # Errors
-    /// The cause, for people.
     pub async fn send(
         &self,
         cluster: &str,
         message: &Message,
         find_proxy: FindProxy,
-    ) -> Result<(), String> {
+    ) -> Result<(), SendError> {
         nbd_tls::install_default_provider();
         let attempt = async {
             if let Some(mail) = &self.mail {
                 return mail.send(&self.url, cluster, message).await;
             }
             let content = webhook::content(self.format, cluster, message);
-            webhook::post(&self.url, content, find_proxy).await
+            webhook::post(&self.url, content, find_proxy).await.map_err(SendError::from)
         };
         let result = tokio::time::timeout(TIMEOUT, Box::pin(attempt)).await.unwrap_or_else(|_| {
-            Err(format!("the server has not answered within {} s", TIMEOUT.as_secs()))
+            Err(format!("the server has not answered within {} s", TIMEOUT.as_secs()).into())
         });
         // An error of TLS can quote all names of a certificate.
-        result.map_err(|error| one_line(&error, ERROR_BYTES_MAX))
+        result
+            .map_err(|error| SendError { cause: one_line(&error.cause, ERROR_BYTES_MAX), ..error })
     }
 }
 

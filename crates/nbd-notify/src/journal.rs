@@ -145,15 +145,18 @@ impl Journal {
         Some(Message { kind, items, revision: self.revision })
     }
 
+    /// Notes that a message has arrived, so that it is no longer due.
+    pub fn note_arrival(&mut self, name: &str, message: &Message, time: Timestamp) {
+        if let Some(told) = self.receivers.get_mut(name).filter(|_| !message.items.is_empty()) {
+            (told.revision, told.time) = (told.revision.max(message.revision), Some(time));
+        }
+    }
+
     /// Notes an attempt to send. A repeated failure or heartbeat changes nothing, which saves
     /// writes.
     pub fn note(&mut self, name: &str, message: &Message, delivery: &Delivery) {
         let Some(told) = self.receivers.get_mut(name) else { return };
         let is_accepted = delivery.error.is_none();
-        if is_accepted && !message.items.is_empty() {
-            told.revision = told.revision.max(message.revision);
-            told.time = Some(delivery.time);
-        }
         let is_alike = told.delivery.as_ref().is_some_and(|it| it.error.is_none() == is_accepted);
         if !is_alike || (is_accepted && message.kind != Kind::Heartbeat) {
             let error = delivery.error.as_ref().map(|error| one_line(error, ERROR_BYTES_MAX));

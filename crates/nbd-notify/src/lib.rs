@@ -12,7 +12,7 @@ mod problem;
 mod tests;
 mod tracker;
 
-pub use self::destination::{Destination, FindProxy, InvalidReceiver};
+pub use self::destination::{Destination, FindProxy, InvalidReceiver, SendError};
 pub use self::journal::Journal;
 pub use self::message::Message;
 pub use self::problem::{Problem, ProblemId};

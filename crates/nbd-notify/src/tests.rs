@@ -48,6 +48,9 @@ impl Sender {
             }
             if let Some(message) = self.journal.message("ops", &[], time) {
                 self.journal.note("ops", &message, &Delivery { time, error: self.error.clone() });
+                if self.error.is_none() {
+                    self.journal.note_arrival("ops", &message, time);
+                }
                 sent.push(message.kind);
                 self.last = message;
             }

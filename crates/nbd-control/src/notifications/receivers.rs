@@ -93,7 +93,7 @@ pub(crate) async fn remove(api: &Scope, name: &str) -> Result<(), ErrorResponse>
 pub(crate) async fn test(api: &Api, name: &str) -> Result<Delivery, ErrorResponse> {
     let record = api.stored::<Notifications>();
     let receiver = record.receivers.get(name).ok_or_else(unknown)?;
-    Ok(sending::deliver(api, receiver, &Message::test()).await)
+    Ok(sending::deliver(api, receiver, &Message::test()).await.delivery)
 }
 
 /// `None` ends a pause.

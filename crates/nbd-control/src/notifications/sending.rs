@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nbd_api::Timestamp;
 use nbd_api::receiver::{AddReceiver, Delivery};
-use nbd_notify::{Destination, FindProxy, Message};
+use nbd_notify::{Destination, FindProxy, Message, SendError};
 use nbd_service::tasks::TaskSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::warn;
@@ -25,6 +25,12 @@ const START_PATIENCE: Duration = Duration::from_secs(10);
 /// The pauses after failures. Other control APIs try in the meantime.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(60);
+
+pub(super) struct Attempt {
+    pub(super) delivery: Delivery,
+    /// Also if only some recipients of a mail have got it, because retries would flood them.
+    has_arrived: bool,
+}
 
 pub(super) async fn run(api: &Arc<Api>) {
     let _ = timeout(START_PATIENCE, until(|| api.peers.has_leader())).await;
@@ -74,13 +80,13 @@ async fn send_problems(api: &Api, receiver: &StoredReceiver) {
         await_turn(api, &lease).await;
         // The previous holder may have sent it.
         let Some((message, place)) = due(api, name) else { continue };
-        let delivery = attempt(api, receiver, &message).await;
+        let attempt = attempt(api, receiver, &message).await;
         // Otherwise the message is sent again, which is better than skipping another.
         if place == Place::Stored || journal::place(api) == Place::Memory {
-            journal::change(api, |journal| journal.note(name, &message, &delivery)).await;
+            note(api, name, &message, &attempt).await;
         }
         drop(lease);
-        let has_failed = delivery.error.is_some();
+        let has_failed = !attempt.has_arrived;
         sleep(if has_failed { pause } else { TICK }).await;
         pause = if has_failed { RETRY_MAX.min(pause * 2) } else { RETRY_MIN };
     }
@@ -102,7 +108,7 @@ async fn send_heartbeats(api: &Api, receiver: &StoredReceiver, interval: Duratio
         loop {
             await_turn(api, &lease).await;
             let next = Instant::now() + interval;
-            if deliver(api, receiver, &Message::heartbeat()).await.error.is_some() {
+            if !deliver(api, receiver, &Message::heartbeat()).await.has_arrived {
                 break;
             }
             sleep_until(next).await;
@@ -125,25 +131,36 @@ async fn await_turn(api: &Api, lease: &Lease) {
 }
 
 /// Sends a test or a heartbeat, and notes the result.
-pub(super) async fn deliver(api: &Api, receiver: &StoredReceiver, message: &Message) -> Delivery {
-    let delivery = attempt(api, receiver, message).await;
-    journal::change(api, |journal| journal.note(&receiver.public.name, message, &delivery)).await;
-    delivery
+pub(super) async fn deliver(api: &Api, receiver: &StoredReceiver, message: &Message) -> Attempt {
+    let attempt = attempt(api, receiver, message).await;
+    note(api, &receiver.public.name, message, &attempt).await;
+    attempt
 }
 
-async fn attempt(api: &Api, receiver: &StoredReceiver, message: &Message) -> Delivery {
+async fn note(api: &Api, name: &str, message: &Message, attempt: &Attempt) {
+    journal::change(api, |journal| {
+        journal.note(name, message, &attempt.delivery);
+        if attempt.has_arrived {
+            journal.note_arrival(name, message, attempt.delivery.time);
+        }
+    })
+    .await;
+}
+
+async fn attempt(api: &Api, receiver: &StoredReceiver, message: &Message) -> Attempt {
     let (name, error) = (&receiver.public.name, send(api, receiver, message).await.err());
-    let delivery = Delivery { time: Timestamp::now(), error };
+    let has_arrived = error.as_ref().is_none_or(|it| it.is_partial);
+    let delivery = Delivery { time: Timestamp::now(), error: error.map(|it| it.cause) };
     let mut attempts = api.notifications.attempts.lock();
     let previous = attempts.insert(name.clone(), delivery.clone()).and_then(|it| it.error);
     api.peers.publish(ATTEMPTS_TOPIC, &*attempts);
     if let Some(error) = delivery.error.as_ref().filter(|_| delivery.error != previous) {
         warn!(receiver = %name, %error, "cannot send a notification");
     }
-    delivery
+    Attempt { delivery, has_arrived }
 }
 
-async fn send(api: &Api, receiver: &StoredReceiver, message: &Message) -> Result<(), String> {
+async fn send(api: &Api, receiver: &StoredReceiver, message: &Message) -> Result<(), SendError> {
     let settings = api.unseal::<AddReceiver>(&purpose(&receiver.public.name), &receiver.settings);
     let settings = settings.map_err(|error| error.problem().detail.clone())?;
     let destination = Destination::new(&settings).map_err(|error| error.to_string())?;

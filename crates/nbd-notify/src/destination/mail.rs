@@ -4,13 +4,15 @@ use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Tls, TlsParameters};
-use lettre::transport::smtp::{Error, SMTP_PORT, SUBMISSIONS_PORT};
+use lettre::transport::smtp::{AsyncSmtpTransportBuilder, Error, SMTP_PORT, SUBMISSIONS_PORT};
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport as _, Tokio1Executor};
 use nbd_api::receiver::AddReceiver;
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 
-use super::{InvalidReceiver, has_login, host, invalid, is_loopback, root_cause, set_up_tls};
+use super::{
+    InvalidReceiver, SendError, has_login, host, invalid, is_loopback, root_cause, set_up_tls,
+};
 use crate::message::Message;
 
 pub(super) struct Mail {
@@ -43,17 +45,27 @@ impl Mail {
         url: &Url,
         cluster: &str,
         message: &Message,
-    ) -> Result<(), String> {
+    ) -> Result<(), SendError> {
         let mail = self.compose(cluster, message)?;
         let name = host(url).to_owned();
         let parameters = set_up_tls(move || TlsParameters::new(name)).await?;
-        let mut result = transmit(url, encryption(url, parameters), mail.clone()).await;
+        let mut server = server(url).tls(encryption(url, parameters));
+        let mut result = transmit(server.clone(), &mail).await;
         // A machine's own mail server often offers STARTTLS with a certificate that nobody trusts.
         let needs_no_tls = url.scheme() == "smtp" && is_loopback(url) && !has_login(url);
         if needs_no_tls && result.as_ref().is_err_and(|error| error.status().is_none()) {
-            result = transmit(url, Tls::None, mail).await;
+            server = server.tls(Tls::None);
+            result = transmit(server.clone(), &mail).await;
         }
-        result.map_err(|error| explain(&error))
+        let Err(error) = result else { return Ok(()) };
+        // This option hides refusals, so the first attempt goes without it.
+        if let Some(code) = error.status().filter(|_| self.to.len() > 1)
+            && transmit(server.allow_partial_recipients(true), &mail).await.is_ok()
+        {
+            let cause = format!("the server refuses some of the recipients with code {code}");
+            return Err(SendError { cause, is_partial: true });
+        }
+        Err(explain(&error).into())
     }
 
     fn compose(&self, cluster: &str, message: &Message) -> Result<lettre::Message, String> {
@@ -86,15 +98,18 @@ fn encryption(url: &Url, parameters: TlsParameters) -> Tls {
     }
 }
 
-async fn transmit(url: &Url, tls: Tls, mail: lettre::Message) -> Result<(), Error> {
+fn server(url: &Url) -> AsyncSmtpTransportBuilder {
     let usual_port = if url.scheme() == "smtps" { SUBMISSIONS_PORT } else { SMTP_PORT };
     let mut builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host(url))
-        .port(url.port().unwrap_or(usual_port))
-        .tls(tls);
+        .port(url.port().unwrap_or(usual_port));
     if let Some(password) = url.password() {
         builder = builder.credentials(Credentials::new(decode(url.username()), decode(password)));
     }
-    builder.build::<Tokio1Executor>().send(mail).await.map(drop)
+    builder
+}
+
+async fn transmit(server: AsyncSmtpTransportBuilder, mail: &lettre::Message) -> Result<(), Error> {
+    server.build::<Tokio1Executor>().send(mail.clone()).await.map(drop)
 }
 
 /// The texts of `lettre` for refusals and invalid replies quote the server.

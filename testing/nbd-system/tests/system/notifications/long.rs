@@ -62,4 +62,10 @@ fn mail_arrives_with_and_without_starttls() {
         assert_eq!(mail.target, "a@mail.invalid b@mail.invalid");
         assert_shows(mail.header("subject").unwrap(), &["cluster prod"]);
     }
+
+    let picky = MailServer::start().unwrap();
+    let to = "--to nobody@mail.invalid --to a@mail.invalid";
+    operator.run(&format!("notify add some {} {to}", picky.url()), 0);
+    let mail = picky.inbox.wait_for("refuses some of the recipients with code 550");
+    assert!(!mail.body.contains(&format!("Problem: {WARNING}")), "it is sent twice: {mail:?}");
 }
