@@ -188,3 +188,28 @@ impl Drop for MailServer {
         let _ = self.process.wait();
     }
 }
+
+/// Puts TLS in front of a port on loopback, for `https://` and `smtps://`.
+#[derive(Debug)]
+pub struct TlsFront {
+    pub port: u16,
+    process: Child,
+}
+
+impl TlsFront {
+    pub fn start(plain_port: u16, certificate: &Path, key: &Path) -> anyhow::Result<Self> {
+        let mut command = Command::new("/usr/bin/python3");
+        command.args(["-uc", include_str!("receivers/tls_front.py")]);
+        command.arg(plain_port.to_string()).args([certificate, key]);
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(process.stdout.take().context("no output")?).lines();
+        let port = lines.next().context("the TLS server does not start")??.parse()?;
+        Ok(Self { port, process })
+    }
+}
+
+impl Drop for TlsFront {
+    fn drop(&mut self) {
+        let _ = self.process.wait();
+    }
+}

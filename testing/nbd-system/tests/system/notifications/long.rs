@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use nbd_system::receivers::{ANSWER_BODY, MailServer};
+use nbd_system::receivers::{ANSWER_BODY, MailServer, TlsFront, Webhook};
 use nbd_testkit::{require_tools, tools};
 
 use super::{WARNING, add, builder, set_warning, start};
@@ -26,7 +26,7 @@ fn a_control_api_that_starts_in_an_outage_reports_it_and_its_end() {
 }
 
 #[test]
-fn mail_arrives_with_and_without_starttls() {
+fn mail_and_webhooks_arrive_with_and_without_tls() {
     require_tools!("openssl");
     if !Path::new(MailServer::LIBRARY).exists() {
         return tools::skip(file!(), "needs python3-aiosmtpd");
@@ -41,6 +41,18 @@ fn mail_arrives_with_and_without_starttls() {
     let secure = MailServer::with_tls(&certificate, &key).unwrap();
     let (_cluster, operator) =
         start(builder().environment("SSL_CERT_FILE", certificate.to_str().unwrap()));
+
+    let webhook = Webhook::start().unwrap();
+    for (scheme, port, inbox, flags) in [
+        ("https", webhook.address.port(), &webhook.inbox, "--format json"),
+        ("smtps", plain.port, &plain.inbox, "--to a@mail.invalid"),
+    ] {
+        let front = TlsFront::start(port, &certificate, &key).unwrap();
+        operator.run(&format!("notify add tls {scheme}://127.0.0.1:{} {flags}", front.port), 0);
+        operator.run("notify test tls", 0);
+        inbox.wait_for("cluster prod: test");
+        operator.run("notify rm tls", 0);
+    }
 
     let url = |login_and_host: &str| format!("smtp://{login_and_host}:{}", secure.port);
     for (url, to, cause) in [
