@@ -76,6 +76,8 @@ mod long {
             String::from_utf8_lossy(&a.nbdctl(&["health"]).output().unwrap().stdout).contains(text)
         };
         wait_until("a spare voter", || says("3 machines: survives the loss of one. A fourth"));
+        // Each warning of a new cluster would be sent daily.
+        a.run(&["health", "--strict", "--wait", "--timeout=1m"]);
         c.kill();
         wait_until("no spare voter", || says("3 machines: the next loss of one can stop I/O."));
     }
