@@ -217,6 +217,17 @@ def back_up(release: Release) -> None:
     assert pod.run("nbdctl", "repo", "export", *repository, VOLUME, "-").startswith(TOKEN)
 
 
+def run_a_job(release: Release) -> None:
+    """The control API needs nothing but what the chart gives it."""
+    repository = "/state/prod --key-file=/state/prod.key"
+    release.nbdctl(f"repo init {repository}")
+    release.nbdctl(f"repo add local {repository}")
+    release.nbdctl("job add nightly --repo=local --at=02:00 --time-zone=Europe/Berlin")
+    release.nbdctl("job run nightly --wait")
+    release.nbdctl(f"volume restore {VOLUME} --repo=local --as={VOLUME}-copy --wait")
+    assert release.nbdctl_on_machine(f"export {VOLUME}-copy -").startswith(TOKEN)
+
+
 def check_other_shapes(release: Release) -> None:
     """The API server accepts the driver alone, and the cluster alone on another class."""
     zones = ",".join(f"cluster.nodes.nbd-{n}.zone=rack-{n}" for n in (1, 2, 3))
@@ -245,6 +256,7 @@ STEPS = [
     uninstall,
     install_again_with_tls,
     back_up,
+    run_a_job,
 ]
 
 

@@ -72,6 +72,7 @@ pub(super) fn outlive_first_machine(site: &mut Site) {
     let learn = format!("{export}; grep 10.0.0.4 {TLS}/client/addresses.toml");
     site.machine("client-1").wait_for(&learn);
 
+    add_job(site.first());
     let lost_root = open_tls(site.first(), "root");
     site.machine_mut(THREE[0]).power_off();
     site.clients.abandon_at(|name| name == THREE[0]);
@@ -82,6 +83,7 @@ pub(super) fn outlive_first_machine(site: &mut Site) {
     renew(site);
     reboot(site);
     upgrade(site);
+    back_up_and_restore(site.machine("nbd-1-4"));
 
     site.machine("client-1").run(&export);
     assert_eq!([&lost_root, &revoked].map(|tls| admissions(site, tls)), [0, 0]);
@@ -105,6 +107,25 @@ pub(super) fn replace_disk(site: &mut Site) {
     assert_voters(site.first(), THREE);
     site.transfer(0, "nbd-1-3");
     site.final_address = "10.0.0.3";
+}
+
+fn add_job(machine: &Machine) {
+    machine.run(
+        "nbdctl repo init /mnt/backups/prod --key-file /tmp/prod.key
+        chown -R cinderblock: /mnt/backups/prod
+        nbdctl repo add shared /mnt/backups/prod --key-file /tmp/prod.key
+        nbdctl job add nightly --repo shared --every 24h",
+    );
+}
+
+/// The machine that had the key file is lost, and the units' sandbox applies.
+fn back_up_and_restore(machine: &Machine) {
+    machine.run(&format!(
+        "nbdctl job run nightly --wait
+        nbdctl volume restore {QUIET_VOLUME} --repo shared --as restored --wait
+        nbdctl export restored - | cmp - /mnt/backups/expected.img
+        nbdctl volume rm restored --yes"
+    ));
 }
 
 fn remove_lost_machine(site: &mut Site, its_root: &Tls) {
