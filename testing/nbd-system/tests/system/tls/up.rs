@@ -71,7 +71,7 @@ fn copies_work_when_tls_is_required() {
     for (line, code, reason) in [
         ("export vol1 refused", 5, "nbdctl ca issue client"),
         ("export vol1 refused --tls data/tls/old", 5, "has expired"),
-        ("export vol1 refused --tls data/tls/control", 5, "no rights"),
+        ("export vol1 refused --tls data/tls/balancer", 5, "no rights"),
         ("export vol1 refused --tls missing", 64, "missing/ca-cert.pem"),
     ] {
         let (_, errors) = exits(&mut site.copy(&up, line), code);
