@@ -321,7 +321,7 @@ fn pages_stay_small_with_10000_volumes() {
         assert!(first.contains("vol00049") && !first.contains("vol00050"), "{first}");
         let (_, next) = first.split_once("rel=\"next\" href=\"").unwrap();
         let second = fixture.get(next.split('"').next().unwrap()).body;
-        assert!(second.contains("vol00050") && !second.contains("vol00049"), "{second}");
+        assert!(second.contains("vol00050") && !second.contains(">vol00049"), "{second}");
     }
     let found = fixture.get("/console/volumes?prefix=vol0999&label=&sort=-name").body;
     assert_eq!(found.matches("scope=row").count(), 10);

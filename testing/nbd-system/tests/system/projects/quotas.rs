@@ -120,7 +120,9 @@ fn a_quota_holds_on_every_way() {
     site.exits("shop", "project set shop --quota none", 5);
     assert!(site.run("root", "project set shop --quota 1MiB").contains("growth is refused"));
     site.run("root", &create_db);
-    assert!(site.exits("shop", "volume create shop/filler", 3).contains("exists already"));
+    assert!(
+        site.exits("shop", "volume create shop/filler --size 1MiB", 3).contains("exists already")
+    );
     site.run("shop", &format!("volume rename {db} {far}"));
     site.run("shop", &format!("snapshot create {far} later"));
     site.run("shop", &format!("volume rollback {far} small"));

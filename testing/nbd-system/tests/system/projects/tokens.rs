@@ -189,7 +189,7 @@ fn a_token_manages_its_project_and_clones_what_it_may_read() {
 #[test]
 fn a_project_lifts_only_its_own_limits() {
     let site = Site::start();
-    site.run("root", "cluster upgrade --yes");
+    site.run("root", "cluster upgrade");
     site.run("shop", "volume create shop/db --iops 900");
     site.run("shop", "volume set shop/db --iops 0");
     site.run("root", "volume set shop/db --iops 500");

@@ -50,7 +50,7 @@ fn ages_are_shown_and_old_copies_are_warnings() {
 fn a_missing_copy_and_a_time_in_the_future_are_overdue() {
     let cluster = Cluster::builder().replicas(1).start();
     let operator = Operator::of(&cluster);
-    let refusal = operator.run("volume create db -l cinderblock/backup-max-age=soon", 1);
+    let refusal = operator.run("volume create db -l cinderblock/backup-max-age=soon", 64);
     assert_shows(&refusal, &["must be a time such as"]);
     let ages = "-l cinderblock/backup-max-age=1ms -l cinderblock/mirror-max-age=2h";
     operator.run(&format!("volume create db --size 1MiB {ages}"), 0);
