@@ -73,8 +73,13 @@ pub(super) fn operation(api: &Api, job: &StoredJob, number: u64, state: RunState
         (.., None) => format!("job {name} waits for a control API that can run it"),
         (RunState::Requested, ..) => format!("job {name} starts once its earlier work has ended"),
         (RunState::Running, _, Some(runner)) => {
-            let read = human::amount(note.as_ref().map_or(0, |note| note.read_bytes));
-            format!("{runner} runs job {name}, and has read at least {read}")
+            match note.as_ref().map_or(0, |note| note.read_bytes) {
+                0 => format!("{runner} runs job {name}"),
+                read => format!(
+                    "{runner} runs job {name}, and has read at least {}",
+                    human::amount(read)
+                ),
+            }
         }
     };
     Operation {
