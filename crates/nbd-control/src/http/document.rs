@@ -121,10 +121,10 @@ fn responses() -> Value {
 fn declare_problems(method: &str, operation: &mut Value) {
     let has_path = operation["parameters"].as_array().into_iter().flatten();
     let has_path = has_path.clone().any(|parameter| parameter["in"] == "path");
-    // These operations return 404 if a parameter or a field names an unknown volume or node.
+    // These operations return 404 if a parameter or a field names something unknown.
     let has_name = matches!(
         operation["operationId"].as_str(),
-        Some("listSessions" | "checkStop" | "createVolume")
+        Some("listSessions" | "checkStop" | "createVolume" | "addJob")
     );
     let may_be_unsupported = matches!(
         operation["operationId"].as_str(),

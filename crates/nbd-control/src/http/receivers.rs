@@ -36,7 +36,7 @@ pub(super) async fn add(
         name: fields.required("name", name),
         url: Secret(fields.required("url", url)),
         format: fields.typed("format", "json, slack, ntfy or mail"),
-        to: fields.typed("to", "a list of mail addresses").unwrap_or_default(),
+        to: fields.collection("to", "a list of mail addresses"),
         from: fields.typed("from", "a mail address"),
         heartbeat_seconds: fields.typed("heartbeat_seconds", "a whole number"),
     };

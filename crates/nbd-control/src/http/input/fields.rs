@@ -156,8 +156,12 @@ impl Fields {
     pub(crate) fn quota_limit(&mut self, name: &str) -> Option<Option<u64>> {
         let value = self.left.remove(name)?;
         let limit = value.as_u64().or_else(|| value.as_f64().and_then(whole));
+        let limit = limit.filter(|limit| i64::try_from(*limit).is_ok());
         if limit.is_none() && !value.is_null() {
-            self.reject(&pointer(&[name]), "must be a whole number, or null for no limit");
+            self.reject(
+                &pointer(&[name]),
+                "must be a whole number below 2^63, or null for no limit",
+            );
         }
         Some(limit)
     }
@@ -214,6 +218,18 @@ impl Fields {
             self.reject(&pointer(&[name]), format!("must be {expected}"));
             None
         })
+    }
+
+    /// Takes a list or a map, which defaults to an empty one. Null is an error.
+    pub(crate) fn collection<T: DeserializeOwned + Default>(
+        &mut self,
+        name: &str,
+        expected: &str,
+    ) -> T {
+        if self.left.get(name).is_some_and(Value::is_null) {
+            self.reject(&pointer(&[name]), format!("must be {expected}"));
+        }
+        self.typed(name, expected).unwrap_or_default()
     }
 
     /// Takes the optional project.
