@@ -117,7 +117,7 @@ impl Peers {
         self.state.borrow().all().find(|it| it.leases.contains(lease)).map(|it| it.name.clone())
     }
 
-    /// Reports as long as `work` runs, and then gives up all leases. It is silent until `is_needed`.
+    /// Reports while `work` runs and `is_needed` holds. At the end, it gives up all leases.
     pub(crate) async fn report_during(
         &self,
         cluster: &Cluster,
