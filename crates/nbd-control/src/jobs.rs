@@ -49,6 +49,13 @@ pub(crate) fn using(api: &Api, repository: &str) -> Vec<String> {
     api.stored::<Jobs>().using(repository).map(|job| job.name().to_owned()).collect()
 }
 
+/// Changes when a job of this repository gets a new result.
+pub(crate) fn results_digest(api: &Api, repository: &str) -> u64 {
+    let jobs = api.stored::<Jobs>();
+    let results = Vec::from_iter(jobs.using(repository).map(|job| &job.last));
+    xxhash_rust::xxh3::xxh3_64(&serde_json::to_vec(&results).unwrap_or_default())
+}
+
 /// The name of a job's lease, of its notes, and of the holder of its locks.
 fn topic(job: &str) -> String {
     format!("job {job}")

@@ -24,25 +24,32 @@ type Turn<T> = OwnedMutexGuard<Option<Scan<T>>>;
 pub(super) struct Scan<T> {
     began: Instant,
     is_slow: bool,
+    /// The state of the jobs at its start. `None` if it has replaced a slow scan already, because
+    /// a frequent job would otherwise outdate each scan before it serves.
+    jobs: Option<u64>,
     result: Arc<T>,
 }
 
 /// Waits for its turn, and runs `scan` unless another one serves. A scan outlives its request.
+/// `jobs` changes when a job has made backups, which an earlier scan may lack.
 pub(super) async fn share<T: Send + Sync + 'static>(
     slot: Slot<T>,
+    jobs: u64,
     scan: impl Future<Output = Result<T, String>> + Send + 'static,
 ) -> Result<(Arc<T>, Turn<T>), String> {
     let asked = Instant::now();
     let mut turn = Arc::clone(&slot).lock_owned().await;
-    if let Some(last) = turn.as_ref().filter(|it| it.is_slow || it.began > asked) {
+    let is_kept = |it: &Scan<T>| it.is_slow && it.jobs.is_none_or(|known| known == jobs);
+    if let Some(last) = turn.as_ref().filter(|it| is_kept(it) || it.began > asked) {
         return Ok((Arc::clone(&last.result), turn));
     }
+    let jobs = turn.as_ref().is_none_or(|last| !last.is_slow).then_some(jobs);
     let (sender, receiver) = oneshot::channel();
     tasks::spawn(async move {
         let began = Instant::now();
         let result = scan.await.map(Arc::new);
         let is_slow = began.elapsed() > SLOW;
-        *turn = result.clone().ok().map(|result| Scan { began, is_slow, result });
+        *turn = result.clone().ok().map(|result| Scan { began, is_slow, jobs, result });
         drop(sender.send(result.map(|result| (result, turn))));
         if is_slow {
             sleep(LIFE_MAX.min(began.elapsed() * LIFE_FACTOR)).await;
@@ -62,19 +69,27 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_slow_scan_serves_later_requests_and_only_for_a_while() {
         let slot = Slot::<u64>::default();
-        let request = async |seconds: u64| {
+        let request = async |seconds: u64, jobs: u64| {
             let scan = async move {
                 sleep(Duration::from_secs(seconds)).await;
                 Ok(seconds)
             };
-            let shared = timeout(Duration::from_secs(20), share(Arc::clone(&slot), scan)).await;
+            let shared =
+                timeout(Duration::from_secs(20), share(Arc::clone(&slot), jobs, scan)).await;
             shared.ok().map(|it| *it.unwrap().0)
         };
-        assert_eq!(request(1).await, Some(1));
-        assert_eq!(request(2).await, Some(2));
-        assert_eq!(request(30).await, None);
-        assert_eq!(request(31).await, Some(30));
+        assert_eq!(request(1, 0).await, Some(1));
+        assert_eq!(request(2, 0).await, Some(2));
+        assert_eq!(request(30, 0).await, None);
+        assert_eq!(request(31, 0).await, Some(30));
         sleep(LIFE_MAX).await;
-        assert_eq!(request(3).await, Some(3));
+        assert_eq!(request(3, 0).await, Some(3));
+        // One hang of the server must not hide the next backups.
+        assert_eq!(request(6, 0).await, Some(6));
+        assert_eq!(request(1, 1).await, Some(1));
+        // A slow repository answers although each request sees further backups.
+        assert_eq!(request(7, 1).await, Some(7));
+        assert_eq!(request(30, 2).await, None);
+        assert_eq!(request(31, 3).await, Some(30));
     }
 }
