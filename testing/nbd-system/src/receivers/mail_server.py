@@ -9,23 +9,30 @@ import json
 import ssl
 import sys
 
-from aiosmtpd.smtp import SMTP
+from aiosmtpd.smtp import SMTP, Envelope, Session
 
 
 class Printer:
-    async def handle_RCPT(self, _server, _session, envelope, address, _options):
+    async def handle_RCPT(
+        self,
+        _server: SMTP,
+        _session: Session,
+        envelope: Envelope,
+        address: str,
+        _options: list[str],
+    ) -> str:
         if address.startswith("nobody@"):
             return "550 private-answer"
         envelope.rcpt_tos.append(address)
         return "250 OK"
 
-    async def handle_DATA(self, _server, _session, envelope):
+    async def handle_DATA(self, _server: SMTP, _session: Session, envelope: Envelope) -> str:
         mail = email.message_from_bytes(envelope.content, policy=email.policy.default)
         print(json.dumps([" ".join(envelope.rcpt_tos), mail.items(), mail.get_content()]))
         return "250 OK"
 
 
-def session():
+def session() -> SMTP:
     tls = None
     if sys.argv[1:]:
         tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -40,7 +47,7 @@ def session():
     )
 
 
-async def main():
+async def main() -> None:
     server = await asyncio.get_running_loop().create_server(session, "127.0.0.1", 0)
     print(server.sockets[0].getsockname()[1])
     await asyncio.to_thread(sys.stdin.read)

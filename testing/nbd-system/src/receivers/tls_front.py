@@ -8,18 +8,18 @@ import ssl
 import sys
 
 
-async def copy(reader, writer):
+async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     while data := await reader.read(65536):
         writer.write(data)
     writer.close()
 
 
-async def serve(reader, writer):
+async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     answers, requests = await asyncio.open_connection("127.0.0.1", sys.argv[1])
     await asyncio.gather(copy(reader, requests), copy(answers, writer), return_exceptions=True)
 
 
-async def main():
+async def main() -> None:
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(*sys.argv[2:])
     server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls)
