@@ -121,7 +121,11 @@ mod long {
         let mut cluster = builder(&[&["a"]]).start();
         automatic(&mut cluster, "auto");
         let join = cluster.join_flag().replace("127.0.0.1", "localhost");
-        let operator = crate::views::Operator(cluster.control_with(&[&join]));
+        let mut control = cluster.control_without_files();
+        control.kill_9();
+        control.set_argument(&join);
+        control.start();
+        let operator = crate::views::Operator(control);
         ["b", "c"].into_iter().for_each(|node| _ = cluster.add_node(node, &[]));
         when_ready(&operator, "node remove c --wait");
         operator.wait_for_warnings("stale_contacts", &[]);
