@@ -13,6 +13,7 @@ mod volume;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use nbd_backup::{Backup, Id, Leases, Repository};
 
 use self::saved::{Image, SavedVolume};
@@ -63,6 +64,18 @@ pub struct Target {
     pub overwrite: bool,
 }
 
+/// How far [`run_one`] has come. The volume admits no client at either point.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Milestone {
+    /// The first write follows. `is_resumed` says that an earlier run has begun the fill.
+    Begun { is_resumed: bool },
+    /// Only the end of the fill remains. The snapshot `saved_as` has the replaced content.
+    Written { saved_as: Option<String> },
+}
+
+/// Stores a [`Milestone`] for the caller's successors. Its failure stops the restore.
+pub type Journal = dyn Fn(Milestone) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync;
+
 /// A volume that was restored, kept or verified.
 #[derive(Debug)]
 pub struct Report {
@@ -87,6 +100,7 @@ pub fn run_one<'a>(
     repository: &'a Repository,
     backup: &'a Backup,
     target: &'a Target,
+    journal: &'a Journal,
     cluster: &'a ManagedCluster,
 ) -> Call<'a, Report> {
     let progress = &cluster.progress;
@@ -95,7 +109,8 @@ pub fn run_one<'a>(
         let mut saved = SavedVolume::of_backup(&target.name, image);
         saved.prepare(target.is_copy.then_some(target.name.as_str()));
         let options = Options { overwrite: target.overwrite, ..Options::default() };
-        let restore = Restore { options: &options, cluster, progress, rival: Rival::Replace };
+        let (rival, journal) = (Rival::Replace, Some(journal));
+        let restore = Restore { options: &options, cluster, progress, rival, journal };
         let step = restore.plan(&saved).await?;
         if matches!(step, Step::Replace(_)) && !target.overwrite {
             return Err(Failure::new(Conflict, "the volume exists, and differs from the backup")
@@ -127,7 +142,7 @@ async fn restore(
 ) -> Result<Outcome<Report>, Failure> {
     let (mut failed, progress) = (FailedVolumes::default(), &cluster.progress);
     let volumes = saved::selected(options, &leases, &mut failed, progress).await?;
-    let restore = Restore { options, cluster, progress, rival: Rival::Yield };
+    let restore = Restore { options, cluster, progress, rival: Rival::Yield, journal: None };
     let (mut steps, repository) = (Vec::new(), options.repository.as_ref());
     for saved in volumes {
         match restore.plan(&saved).await {

@@ -4,6 +4,7 @@ use jiff::SignedDuration;
 use nbd_access::{Principal, Project};
 use nbd_api::{ProblemType, Timestamp};
 use nbd_backup::{Id, VolumeId};
+use nbd_copy::restore::Milestone;
 use nbd_model::cluster_map::RecordKind;
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +50,17 @@ pub(super) struct Restore {
     pub(super) volume: String,
     pub(super) is_copy: bool,
     pub(super) overwrite: bool,
+    /// Absent until a runner has closed the volume to clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) stage: Option<Stage>,
     pub(super) end: Option<End>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Stage {
+    Begun,
+    Written { saved_as: Option<String> },
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -117,6 +128,21 @@ impl Restores {
         Ok(new.clone())
     }
 
+    /// Records a runner's progress. Refuses a second start, because clients may have written since
+    /// the first one has opened the volume.
+    pub(super) fn reach(&mut self, id: &str, milestone: Milestone) -> Result<(), ErrorResponse> {
+        let is_start = milestone == Milestone::Begun { is_resumed: false };
+        let open = self.all.iter_mut().find(|it| it.id == id && it.end.is_none());
+        let Some(restore) = open.filter(|it| !is_start || it.stage.is_none()) else {
+            return Err(ErrorResponse::conflict("the restore has ended, or has run already"));
+        };
+        restore.stage = Some(match milestone {
+            Milestone::Begun { .. } => Stage::Begun,
+            Milestone::Written { saved_as } => Stage::Written { saved_as },
+        });
+        Ok(())
+    }
+
     /// Returns whether the restore was still open. Only its first outcome counts.
     pub(super) fn end(&mut self, id: &str, outcome: Outcome, time: Timestamp) -> bool {
         let open = self.all.iter().position(|it| it.id == id && it.end.is_none());
@@ -155,6 +181,7 @@ mod tests {
             volume: name,
             is_copy: false,
             overwrite: false,
+            stage: None,
             end: None,
         }
     }
@@ -179,6 +206,20 @@ mod tests {
         assert!(record.end(&first.id, Outcome::Cancelled, NOW));
         assert!(!record.end(&first.id, Outcome::Done { saved_as: None }, NOW));
         assert_eq!(record.add(&rival, NOW).unwrap(), rival);
+    }
+
+    #[test]
+    fn a_restore_starts_once_and_resumes_until_its_end() {
+        let mut record = Restores::default();
+        let id = record.add(&restore("admin", 1), NOW).unwrap().id;
+        let [start, resume] = [false, true].map(|is_resumed| Milestone::Begun { is_resumed });
+        for milestone in [start.clone(), resume.clone(), Milestone::Written { saved_as: None }] {
+            record.reach(&id, milestone).unwrap();
+            assert!(record.reach(&id, start.clone()).is_err());
+        }
+        assert_eq!(record.all[0].stage, Some(Stage::Written { saved_as: None }));
+        record.end(&id, Outcome::Cancelled, NOW);
+        assert!(record.reach(&id, resume).is_err());
     }
 
     #[test]

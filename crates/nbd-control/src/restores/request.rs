@@ -33,6 +33,7 @@ pub(crate) async fn start(
         volume: volume.clone(),
         is_copy: *volume != request.volume,
         overwrite: request.overwrite,
+        stage: None,
         end: None,
     };
     check_target(api, &new, backup.size).await?;

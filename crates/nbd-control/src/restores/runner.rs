@@ -2,6 +2,8 @@
 //!
 //! The lease only saves work. The volume's fill admits one writer, and a successor takes it over.
 //! It then compares the volume with the backup, and writes what is missing.
+//!
+//! The record says how far a runner has come, so no successor writes into a reopened volume.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,13 +15,14 @@ use futures_util::stream::FuturesUnordered;
 use nbd_access::{Principal, Project};
 use nbd_api::Timestamp;
 use nbd_api::operation::{Progress, ProgressUnit};
+use nbd_api_client::requests;
 use nbd_backup::Repository;
-use nbd_copy::restore::{Report, Target, run_one};
+use nbd_copy::restore::{Journal, Milestone, Target, run_one};
 use nbd_copy::{Failure, FailureKind, ManagedCluster};
 use nbd_rpc::v1::Event;
 use tokio::time::{sleep, timeout};
 
-use super::record::{Outcome, Restore, Restores};
+use super::record::{Outcome, Restore, Restores, Stage};
 use crate::copies;
 use crate::repositories::{self, CAUSE_CHARS_MAX, POLL_INTERVAL};
 use crate::service::problem::{ErrorResponse, shortened};
@@ -140,7 +143,7 @@ async fn run(
     while !progress.is_cancelled() && repositories::is_suited(api, &restore.repository) {
         attempts += 1;
         match attempt(api, restore, progress).await {
-            Ok(report) => return Some(Outcome::Done { saved_as: report.saved_as }),
+            Ok(saved_as) => return Some(Outcome::Done { saved_as }),
             Err(_) if progress.is_cancelled() => {}
             Err(Setback { cause, is_outage: true, .. }) if attempts < ATTEMPTS_MAX => {
                 progress.warn(&format!("{cause}; trying again"));
@@ -155,18 +158,25 @@ async fn run(
     None
 }
 
+/// Returns the name of the snapshot that has the replaced content.
 async fn attempt(
     api: &Arc<Api>,
     restore: &Restore,
     progress: &Arc<nbd_copy::Progress>,
-) -> Result<Report, Setback> {
+) -> Result<Option<String>, Setback> {
+    // This changes nothing, but reads the current record.
+    let stage = |record: &mut Restores| {
+        Ok(record.open().find(|it| it.id == restore.id).and_then(|it| it.stage.clone()))
+    };
+    let restore = Restore { stage: api.change_stored(stage).await?, ..restore.clone() };
     let location = repositories::location(api, &restore.repository).unwrap_or_default();
     let opened = repositories::open(api, &restore.repository).await;
     let repository =
         opened.map_err(|it| Setback { is_of_repository: true, ..Setback::from(it) })?;
     let connection = copies::connect(api, Principal::decode(&restore.caller), true).await?;
     let cluster = connection.cluster(Arc::clone(progress), None);
-    let copied = api.copies.run(copy(repository, restore.clone(), cluster)).await;
+    let journal = journal(Arc::clone(api), restore.id.clone());
+    let copied = api.copies.run(copy(repository, restore, journal, cluster)).await;
     copied.map_err(|failure| {
         let (cause, is_outage) = (failure.to_string(), failure.kind() == FailureKind::Unavailable);
         // Each error of a store names its location.
@@ -175,19 +185,52 @@ async fn attempt(
     })
 }
 
+fn journal(api: Arc<Api>, id: String) -> Box<Journal> {
+    // The connections to the nodes belong to this runtime, and not to that of the copies.
+    let runtime = tokio::runtime::Handle::current();
+    Box::new(move |milestone: Milestone| {
+        let (api, id) = (Arc::clone(&api), id.clone());
+        let stored = runtime.spawn(async move {
+            api.change_stored(|record: &mut Restores| record.reach(&id, milestone.clone())).await
+        });
+        Box::pin(async move {
+            use FailureKind::{Conflict, Unavailable};
+            let stored =
+                stored.await.map_err(|error| Failure::new(Unavailable, error.to_string()))?;
+            stored.map_err(Setback::from).map_err(|Setback { cause, is_outage, .. }| {
+                Failure::new(if is_outage { Unavailable } else { Conflict }, cause)
+            })
+        })
+    })
+}
+
 async fn copy(
     repository: Repository,
     restore: Restore,
+    journal: Box<Journal>,
     cluster: ManagedCluster,
-) -> Result<Report, Failure> {
-    let Restore { directory, backup: id, volume: name, is_copy, overwrite, .. } = restore;
+) -> Result<Option<String>, Failure> {
+    let Restore { directory, backup: id, volume: name, is_copy, overwrite, stage, .. } = restore;
+    if let Some(stage) = stage {
+        let fill = cluster.ask(requests::volume(&name)).await?.fill;
+        match stage {
+            _ if fill.as_ref().is_some_and(|fill| fill.source == id.to_string()) => {}
+            Stage::Written { saved_as } if fill.is_none() => return Ok(saved_as),
+            _ => {
+                let text = "the restore was interrupted, and others may have written to the volume \
+                            since then; check the volume, or start a new restore";
+                return Err(Failure::new(FailureKind::Conflict, text));
+            }
+        }
+    }
     let backup = repository.find_id(directory, id).await?.ok_or_else(|| {
         Failure::new(FailureKind::NotFound, "the backup was pruned or damaged; use another one")
     })?;
-    run_one(&repository, &backup, &Target { name, is_copy, overwrite }, &cluster).await
+    let target = Target { name, is_copy, overwrite };
+    Ok(run_one(&repository, &backup, &target, &*journal, &cluster).await?.saved_as)
 }
 
-/// Waits out an outage of shard 0, because a restore that stays open would run again.
+/// Waits out an outage of shard 0, because no other process knows the outcome.
 async fn finish(api: &Api, restore: &Restore, outcome: &Outcome) {
     let id = restore.id.as_str();
     let end = |record: &mut Restores| Ok(record.end(id, outcome.clone(), Timestamp::now()));

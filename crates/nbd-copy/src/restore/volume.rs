@@ -18,7 +18,7 @@ use nbd_model::limits::LABELS_MAX;
 use super::marked::{Content, own_schedule, unfinished_description};
 use super::refill::{Refill, TEMPORARY};
 use super::saved::{Image, SavedVolume, is_copy_record};
-use super::{Options, UNFINISHED};
+use super::{Journal, Milestone, Options, UNFINISHED};
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, Unavailable};
 use crate::fill::{self, Rival};
@@ -61,6 +61,7 @@ pub(super) struct Restore<'a> {
     pub(super) progress: &'a Arc<Progress>,
     /// What to do about another run that still writes the same backup into the volume.
     pub(super) rival: Rival,
+    pub(super) journal: Option<&'a Journal>,
 }
 
 /// Fails if a restore has begun `volume` from another backup. A repository can get a newer one
@@ -251,11 +252,13 @@ impl Restore<'_> {
         self.note_rules(&volume);
         let (writer, source) = (cluster.attach_filler(volume, &begin.writer).await?, saved.open()?);
         let filled = async {
+            self.reach(Milestone::Begun { is_resumed: false }).await?;
             engine::copy_all(&source, &writer.endpoint, progress).await?;
             if cluster.options.verify {
                 verify::require_equal(&source, &writer.endpoint, progress).await?;
             }
             self.finish(saved, &writer.confirm().await?.volume).await?;
+            self.reach(Milestone::Written { saved_as: None }).await?;
             writer.end_fill(None).await
         };
         if let Err(failure) = filled.await {
@@ -306,7 +309,12 @@ impl Restore<'_> {
         let kept = snapshots.iter().find(|it| Some(&it.id) == kept_id).cloned();
         let kept = kept.filter(|_| keeps_previous || !was_whole);
         let mut refill = Refill::new(self, saved, writer, snapshots, (&name, !keeps_previous))?;
-        let is_changed = match self.complete(saved, &mut refill, was_whole).await {
+        let saved_as = if keeps_previous { Some(name) } else { kept.clone().map(|it| it.name) };
+        let completed = async {
+            self.reach(Milestone::Begun { is_resumed: is_begun }).await?;
+            self.complete(saved, &mut refill, was_whole, saved_as.as_ref()).await
+        };
+        let is_changed = match completed.await {
             Ok(Some(is_changed)) => is_changed,
             Ok(None) => {
                 refill.tidy(false).await;
@@ -316,7 +324,6 @@ impl Restore<'_> {
         };
         refill.tidy(keeps_previous && is_changed).await;
         self.summarize(saved, started_at);
-        let saved_as = if keeps_previous { Some(name) } else { kept.map(|snapshot| snapshot.name) };
         Ok(Applied::Restored(saved_as.filter(|_| is_changed)))
     }
 
@@ -327,6 +334,7 @@ impl Restore<'_> {
         saved: &SavedVolume,
         refill: &mut Refill<'_>,
         was_whole: bool,
+        saved_as: Option<&String>,
     ) -> Result<Option<bool>, Failure> {
         let mut may_roll_back = true;
         loop {
@@ -340,12 +348,15 @@ impl Restore<'_> {
                 self.replace_labels(saved, &now).await?;
                 self.finish(saved, &now).await?;
             }
+            let saved_as = saved_as.filter(|_| is_changed).cloned();
+            self.reach(Milestone::Written { saved_as }).await?;
             match refill.writer.end_fill(base.as_ref().map(|base| base.id.as_str())).await {
                 Ok(_) => return Ok((!is_equal).then_some(is_changed)),
                 // The snapshot has too many ancestors, or was deleted.
                 Err(failure) if base.is_some() && failure.kind() != Unavailable => {}
                 Err(failure) => return Err(failure),
             }
+            self.reach(Milestone::Begun { is_resumed: true }).await?;
             refill.refresh().await?;
             may_roll_back = false;
         }
@@ -370,6 +381,11 @@ impl Restore<'_> {
             }
             step => Box::pin(self.apply(saved, step)).await,
         }
+    }
+
+    async fn reach(&self, milestone: Milestone) -> Result<(), Failure> {
+        let Some(journal) = self.journal else { return Ok(()) };
+        journal(milestone).await
     }
 
     fn summarize(&self, saved: &SavedVolume, started_at: Instant) {

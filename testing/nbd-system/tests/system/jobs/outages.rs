@@ -69,3 +69,26 @@ fn a_restore_continues_after_its_runner_is_killed() {
     shell.wait_for_success(text(&restore["id"]));
     shell.assert_content("slow", "image");
 }
+
+#[test]
+fn a_successor_leaves_a_reopened_volume_alone() {
+    let (mut site, shell) = Site::start();
+    shell.import("image", 16, "db --create");
+    shell.add_repository("repo");
+    shell.run("backup repo");
+    shell.run("volume create slow --size 16MiB --bandwidth 1MiB");
+    let restore = shell.json("volume restore db --repo offsite --as slow --overwrite");
+    shell.wait("volume show slow", |it| it["allocated"].as_u64() > Some(0));
+    site.control.kill_9();
+
+    // Without the sealing key, this one runs no restore.
+    let idle = site.cluster.control_without_files();
+    let shell = shell.at(&idle);
+    shell.run("volume set slow --bandwidth 0");
+    shell.import("newer", 16, "slow --overwrite");
+    site.control.start();
+    let show = format!("operation show {}", text(&restore["id"]));
+    let ended = shell.wait(&show, |it| it["state"] != "running");
+    shell.assert_content("slow", "newer");
+    assert!(text(&ended["message"]).contains("others may have written"), "{ended}");
+}
