@@ -10,10 +10,11 @@ use nbd_api::{CopyKind, CreateVolume, Labels, ProblemType, STANDBY_OF_LABEL, Sna
 use nbd_api_client::{Client, Error, ListScope, requests};
 use nbd_model::snapshot::KEEP_LABEL;
 use nbd_mount::FileSystem;
+use parking_lot::Mutex;
 use tracing::{info, warn};
 
 use crate::last_list::LastList;
-use crate::limits::{DETACH_TIMEOUT, RETRY_DELAY};
+use crate::limits::{DETACH_TIMEOUT, RETRY_DELAY, SLOW_FAILURE};
 use crate::name::Name;
 use crate::options::Options;
 
@@ -25,12 +26,23 @@ const FILE_SYSTEM: &str = "docker/fs";
 
 #[derive(Debug)]
 pub(crate) struct Catalogue {
-    pub(crate) api: Client,
-    pub(crate) project: Project,
-    pub(crate) last_list: LastList,
+    api: Client,
+    project: Project,
+    last_list: LastList,
+    /// The last error, while the control API keeps requests waiting. Docker asks every plugin for
+    /// each new name, so waiting again would delay even containers that have none of our volumes.
+    silence: Mutex<Option<String>>,
 }
 
 impl Catalogue {
+    pub(crate) const fn new(api: Client, project: Project, last_list: LastList) -> Self {
+        Self { api, project, last_list, silence: Mutex::new(None) }
+    }
+
+    pub(crate) fn is_silent(&self) -> bool {
+        self.silence.lock().is_some()
+    }
+
     /// An existing volume stays as it is, as with Docker's own driver.
     pub(crate) fn create(&self, name: &Name, options: Options) -> Result<()> {
         let file_system = match &options.from {
@@ -49,6 +61,7 @@ impl Catalogue {
         };
         let volume = match self.api.ask(&requests::create_volume(&request, None)) {
             Err(error) if error.problem_type() == Some(ProblemType::VolumeExists) => {
+                *self.silence.lock() = None;
                 return self.get(name).map(drop);
             }
             created => created?,
@@ -58,9 +71,12 @@ impl Catalogue {
         Ok(())
     }
 
-    /// Answers from the last list if the request fails.
+    /// Answers from the last list if the request fails, or if the control API is silent.
     pub(crate) fn get(&self, name: &Name) -> Result<Volume> {
         let volume = name.in_project(&self.project);
+        if let Some(error) = self.silence.lock().clone() {
+            return self.last_list.get(&volume).context(error);
+        }
         match self.find(&volume) {
             Ok(found) => found.with_context(|| format!("there is no volume {volume}")),
             Err(error) => {
@@ -72,7 +88,9 @@ impl Catalogue {
 
     /// The last list supplies the volumes that the cluster cannot report.
     pub(crate) fn list(&self) -> Vec<(Name, Volume)> {
-        self.refresh();
+        if !self.is_silent() {
+            self.refresh();
+        }
         let named = |volume: Volume| {
             Some((volume.name.strip_prefix(&self.project.prefix())?.parse().ok()?, volume))
         };
@@ -85,7 +103,7 @@ impl Catalogue {
         let mut reports: BTreeMap<_, _> =
             self.last_list.all().into_keys().map(|name| (name, None)).collect();
         let list = requests::volumes().with_prefix(Some(&self.project.prefix()));
-        let mut gap = None;
+        let (mut gap, started_at) = (None, Instant::now());
         for page in self.api.pages::<Volume>(list.url(), ListScope::All) {
             match page {
                 Ok(page) => {
@@ -95,6 +113,7 @@ impl Catalogue {
                 Err(error) => gap = Some(error),
             }
         }
+        self.note_answer(started_at, gap.as_ref());
         if let Some(error) = gap {
             warn!(%error, "the list of volumes may be out of date");
             reports.retain(|_, volume| volume.is_some());
@@ -162,8 +181,20 @@ impl Catalogue {
         Ok(snapshots)
     }
 
+    /// The outage of one shard is no silence, because the others may have new volumes.
+    fn note_answer(&self, asked_at: Instant, error: Option<&Error>) {
+        let is_of_server = |it: &&Error| {
+            it.is_unavailable() && it.problem().is_none() && !matches!(it, Error::MissingShard(_))
+        };
+        let slow = error.filter(|_| asked_at.elapsed() >= SLOW_FAILURE);
+        *self.silence.lock() = slow.filter(is_of_server).map(ToString::to_string);
+    }
+
     fn find(&self, volume: &str) -> Result<Option<Volume>, Error> {
-        let found = self.api.look_up(&requests::volume(volume))?;
+        let started_at = Instant::now();
+        let found = self.api.look_up(&requests::volume(volume));
+        self.note_answer(started_at, found.as_ref().err());
+        let found = found?;
         self.last_list.update([(volume.to_owned(), found.clone())]);
         Ok(found)
     }

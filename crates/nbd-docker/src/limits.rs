@@ -14,6 +14,12 @@ pub(crate) const SIZE_STEP: u64 = 1 << 20;
 /// Exceeds the longest deadline of the control API, and stays within Docker's patience.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// A request that fails sooner costs so little that each call may try again.
+pub(crate) const SLOW_FAILURE: Duration = Duration::from_secs(1);
+
+/// How often the plugin checks whether an outage has ended.
+pub(crate) const OUTAGE_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How soon the last list has the volumes that other machines create.
 pub(crate) const LIST_INTERVAL: Duration = Duration::from_secs(60);
 

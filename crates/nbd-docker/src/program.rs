@@ -11,12 +11,14 @@ use nbd_mount::Mounter;
 use nbd_service::shutdown::{Shutdown, StopSignals};
 use nbd_service::workers::{run_blocking, spawn_blocking};
 use nbd_service::{Failure, HumanDuration, LogFormat};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::catalogue::Catalogue;
 use crate::last_list::LastList;
-use crate::limits::{API_TIMEOUT, CHECKS_BEFORE_RELEASE, LIST_INTERVAL, STOP_TIMEOUT};
+use crate::limits::{
+    API_TIMEOUT, CHECKS_BEFORE_RELEASE, LIST_INTERVAL, OUTAGE_INTERVAL, STOP_TIMEOUT,
+};
 use crate::mounted::{Mounted, Settings};
 use crate::protocol::{Plugin, router};
 
@@ -106,7 +108,7 @@ fn open(args: &Args) -> Result<Plugin, Failure> {
     let project = args.project.clone();
     fs::create_dir_all(data_dir).with_context(|| unusable(data_dir))?;
     let last_list = LastList::open(data_dir.join("volumes.json"));
-    let catalogue = Catalogue { api, project: project.clone(), last_list };
+    let catalogue = Catalogue::new(api, project.clone(), last_list);
     let mounter = Mounter::new(args.devices.clone(), args.api.tls.clone());
     let settings =
         Settings { project, retry_for: args.retry_for.get(), release_after: args.release_after };
@@ -115,10 +117,14 @@ fn open(args: &Args) -> Result<Plugin, Failure> {
 }
 
 async fn refresh_list(plugin: &Arc<Plugin>) {
+    let mut due = Instant::now();
     loop {
-        let plugin = Arc::clone(plugin);
-        run_blocking(move || plugin.catalogue.refresh()).await;
-        sleep(LIST_INTERVAL).await;
+        if Instant::now() >= due || plugin.catalogue.is_silent() {
+            let plugin = Arc::clone(plugin);
+            run_blocking(move || plugin.catalogue.refresh()).await;
+            due = Instant::now() + LIST_INTERVAL;
+        }
+        sleep(OUTAGE_INTERVAL).await;
     }
 }
 

@@ -6,11 +6,12 @@ use super::*;
 
 /// A plugin that has just started with its files in `state`.
 fn start(state: &TempDir, replies: impl IntoIterator<Item = Reply>) -> Catalogue {
-    Catalogue {
-        api: Client::new(ScriptedServer::start(replies).url.parse().unwrap(), None, None).unwrap(),
-        project: "docker".parse().unwrap(),
-        last_list: LastList::open(state.path().join("list")),
-    }
+    start_at(state, &ScriptedServer::start(replies).url)
+}
+
+fn start_at(state: &TempDir, url: &str) -> Catalogue {
+    let api = Client::new(url.parse().unwrap(), None, None).unwrap();
+    Catalogue::new(api, "docker".parse().unwrap(), LastList::open(state.path().join("list")))
 }
 
 fn volume(name: &str) -> Value {
@@ -80,4 +81,23 @@ fn a_removal_needs_the_label_and_the_word_of_the_cluster() {
     assert!(remove(&found, Reply::new(404, "proxy")).unwrap_err().ends_with("proxy"));
     found["labels"] = json!({});
     assert!(remove(&found, Reply::new(204, "")).unwrap_err().starts_with("Docker did not create"));
+}
+
+#[test]
+fn a_silent_control_api_is_asked_only_in_the_background() {
+    let state = TempDir::new().unwrap();
+    let known = start(&state, [Reply::ok(&volume("db"))]).get(&db()).unwrap();
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut catalogue = start_at(&state, &format!("http://{}", silent.local_addr().unwrap()));
+    catalogue.api = catalogue.api.with_timeout(2 * SLOW_FAILURE);
+    assert_eq!(catalogue.get(&db()).unwrap(), known);
+
+    let replies = [json!({"items": []}), volume("new")].map(|body| Reply::ok(&body));
+    let (server, new) = (ScriptedServer::start(replies), "new".parse().unwrap());
+    catalogue.api = start_at(&state, &server.url).api;
+    assert_eq!(catalogue.get(&db()).unwrap(), known);
+    assert_eq!(catalogue.list().len(), 1);
+    assert!(catalogue.get(&new).is_err() && server.requests().is_empty());
+    catalogue.refresh();
+    assert_eq!(catalogue.get(&new).unwrap().name, "docker/new");
 }
