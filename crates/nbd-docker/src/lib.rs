@@ -5,6 +5,7 @@
 //! - `catalogue`: creates, finds and deletes volumes. `last_list`: its answers during an outage.
 //! - `mounted`: mounts a volume for its first container, and releases it after the last one.
 //! - `containers`: asks the kernel which volumes are in use.
+//! - `restarts`: starts containers after an outage. `engine`: its calls to Docker.
 //! - `name`, `options`: the user's input.
 //! - `json_file`: the files that outlast a restart.
 //!
@@ -12,6 +13,7 @@
 
 mod catalogue;
 mod containers;
+mod engine;
 mod json_file;
 mod last_list;
 mod limits;
@@ -20,5 +22,6 @@ mod name;
 mod options;
 pub mod program;
 mod protocol;
+mod restarts;
 
 pub use program::Args;

@@ -34,3 +34,9 @@ pub(crate) const CHECKS_BEFORE_RELEASE: u32 = 8;
 
 /// How long running calls may delay a stop. A call that is cut off can be repeated.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Docker answers a start only after all mounts of the container.
+pub(crate) const ENGINE_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// Suffices for several thousand containers of one volume.
+pub(crate) const ENGINE_REPLY_BYTES_MAX: u64 = 16 << 20;

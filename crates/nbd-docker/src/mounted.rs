@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use nbd_access::Project;
+use nbd_attach::DialError;
+use nbd_attach::Error::Dial;
 use nbd_mount::{Busy, Error, FileSystem, MountOptions, Mounter, mounts};
 use parking_lot::Mutex;
 use tracing::{info, warn};
@@ -32,6 +34,11 @@ pub(crate) struct Settings {
     pub(crate) retry_for: Duration,
     pub(crate) release_after: Duration,
 }
+
+/// The context of a failed mount that may succeed once the cluster and the device manager run.
+#[derive(Debug, thiserror::Error)]
+#[error("the volume was out of reach")]
+pub(crate) struct Outage;
 
 /// The volumes that Docker has mounted on this machine.
 #[derive(Debug)]
@@ -73,8 +80,33 @@ impl Mounted {
         self.has(name).then(|| self.point(name).join(DATA))
     }
 
+    /// Whether the cluster and the device manager can answer a mount, even with a refusal.
+    pub(crate) fn answers(&self, name: &Name) -> bool {
+        self.mounter.answers(&self.volume(name))
+    }
+
     /// Returns the directory for containers. Only a volume without data gets `file_system`.
     pub(crate) fn mount(&self, name: &Name, id: &str, file_system: FileSystem) -> Result<PathBuf> {
+        // The wait for other containers counts, because Docker limits the whole call.
+        let called_at = Instant::now();
+        let was_down = mounts::at(&self.point(name))?.is_none() && !self.answers(name);
+        self.count_mount(name, id, file_system, called_at).map_err(|error| {
+            let is_outage = match error.downcast_ref() {
+                // After a power failure, this machine's own earlier writer has to time out first.
+                Some(Error::Attach(Dial(DialError::Refused(_)))) => was_down,
+                other => other.is_some_and(Error::is_temporary),
+            };
+            if is_outage { error.context(Outage) } else { error }
+        })
+    }
+
+    fn count_mount(
+        &self,
+        name: &Name,
+        id: &str,
+        file_system: FileSystem,
+        called_at: Instant,
+    ) -> Result<PathBuf> {
         let _alone = self.busy.lock(name.as_str());
         // A failed mount or the release would detach that device below its user.
         ensure!(
@@ -83,7 +115,8 @@ impl Mounted {
         );
         let mut counts: Counts = json_file::read(&self.file(name))?;
         self.record(name, &counts)?;
-        let path = self.mount_data(name, file_system).inspect_err(|_| {
+        let retry_for = self.settings.retry_for.saturating_sub(called_at.elapsed());
+        let path = self.mount_data(name, file_system, retry_for).inspect_err(|_| {
             if counts.is_empty() {
                 self.try_release(name);
             }
@@ -138,12 +171,16 @@ impl Mounted {
         }
     }
 
-    fn mount_data(&self, name: &Name, file_system: FileSystem) -> Result<PathBuf> {
+    fn mount_data(
+        &self,
+        name: &Name,
+        file_system: FileSystem,
+        retry_for: Duration,
+    ) -> Result<PathBuf> {
         let (volume, point) = (self.volume(name), self.point(name));
         let mount = |file_system| {
             // With this option, systemd unmounts before it stops the network.
             let flags = vec!["_netdev".to_owned()];
-            let retry_for = self.settings.retry_for;
             let options = MountOptions { file_system, read_only: false, flags, retry_for };
             self.mounter.mount(&volume, &point, &options)
         };

@@ -15,12 +15,14 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::catalogue::Catalogue;
+use crate::engine::Engine;
 use crate::last_list::LastList;
 use crate::limits::{
     API_TIMEOUT, CHECKS_BEFORE_RELEASE, LIST_INTERVAL, OUTAGE_INTERVAL, STOP_TIMEOUT,
 };
 use crate::mounted::{Mounted, Settings};
 use crate::protocol::{Plugin, router};
+use crate::restarts::Restarts;
 
 /// The Docker plugin of Cinderblock: serves `docker volume create -d cinderblock`.
 ///
@@ -32,6 +34,11 @@ pub struct Args {
     #[arg(long, env = "NBD_DOCKER_SOCKET", value_name = "FILE")]
     #[arg(default_value = "/run/docker/plugins/cinderblock.sock")]
     socket: PathBuf,
+
+    /// The socket of Docker. The plugin uses it to start containers after an outage.
+    #[arg(long, env = "NBD_DOCKER_ENGINE_SOCKET", value_name = "FILE")]
+    #[arg(default_value = "/run/docker.sock")]
+    engine_socket: PathBuf,
 
     /// The project of the volumes. Machines with the same project see the same volumes.
     #[arg(long, env = "NBD_DOCKER_PROJECT", default_value = "docker", value_name = "NAME")]
@@ -89,6 +96,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
         tokio::select! {
             signal = signals.next() => info!(?signal, "stopping"),
             () = refresh_list(&plugin) => {}
+            () = restart_containers(&plugin) => {}
             () = release_abandoned(&plugin, args.release_after / CHECKS_BEFORE_RELEASE) => {}
         }
         shutdown.start();
@@ -113,7 +121,8 @@ fn open(args: &Args) -> Result<Plugin, Failure> {
     let settings =
         Settings { project, retry_for: args.retry_for.get(), release_after: args.release_after };
     let mounted = Mounted::open(mounter, run_dir, settings).with_context(|| unusable(run_dir))?;
-    Ok(Plugin { catalogue, mounted })
+    let restarts = Restarts::open(Engine(args.engine_socket.clone()), run_dir.join("failed.json"))?;
+    Ok(Plugin { catalogue, mounted, restarts })
 }
 
 async fn refresh_list(plugin: &Arc<Plugin>) {
@@ -125,6 +134,22 @@ async fn refresh_list(plugin: &Arc<Plugin>) {
             due = Instant::now() + LIST_INTERVAL;
         }
         sleep(OUTAGE_INTERVAL).await;
+    }
+}
+
+async fn restart_containers(plugin: &Arc<Plugin>) {
+    loop {
+        sleep(OUTAGE_INTERVAL).await;
+        for name in plugin.restarts.volumes() {
+            let plugin = Arc::clone(plugin);
+            // A start can wait for a minute, and must not delay those of other volumes.
+            spawn_blocking(move || {
+                if let Err(error) = plugin.restarts.check(&name, || plugin.mounted.answers(&name)) {
+                    let error = format!("{error:#}");
+                    warn!(volume = %name, error, "cannot ask Docker to start containers yet");
+                }
+            });
+        }
     }
 }
 

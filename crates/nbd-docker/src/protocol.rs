@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
@@ -16,14 +16,16 @@ use serde_json::{Value, json};
 
 use crate::catalogue::{self, Catalogue};
 use crate::limits::REQUEST_BYTES_MAX;
-use crate::mounted::Mounted;
+use crate::mounted::{Mounted, Outage};
 use crate::name::Name;
 use crate::options::Options;
+use crate::restarts::Restarts;
 
 #[derive(Debug)]
 pub(crate) struct Plugin {
     pub(crate) catalogue: Catalogue,
     pub(crate) mounted: Mounted,
+    pub(crate) restarts: Restarts,
 }
 
 /// The fields of all calls.
@@ -90,6 +92,10 @@ impl Plugin {
         let name = request.name.parse()?;
         let volume = self.catalogue.get(&name)?;
         let path = self.mounted.mount(&name, &request.id, catalogue::file_system(&volume));
+        let path = path.map_err(|error| match error.is::<Outage>() {
+            true => anyhow!("{error:#}; {}", self.restarts.promise(&name)),
+            false => error,
+        });
         let path = path.with_context(|| format!("cannot mount {}", volume.name))?;
         Ok(json!({"Mountpoint": path.to_string_lossy()}))
     }

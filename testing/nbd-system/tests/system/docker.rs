@@ -29,7 +29,7 @@ impl Plugin {
             format!("--nbd=127.0.0.1:{}", cluster.front().nbd_address().1),
         ];
         let path = |flag| format!("--{flag}={}", directory.join(flag).display());
-        arguments.extend(["socket", "run-dir", "data-dir", "state-dir"].map(path));
+        arguments.extend(["socket", "engine-socket", "run-dir", "data-dir", "state-dir"].map(path));
         arguments.extend_from_slice(flags);
         let process = ServerProcess::new(ServerSetup {
             name: "plugin".to_owned(),

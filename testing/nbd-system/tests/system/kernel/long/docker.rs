@@ -10,7 +10,8 @@ use crate::kernel::long::{rig, run_guest};
 fn data_outlasts_its_container_the_plugin_and_a_replica() {
     let Some(rig) = rig() else { return };
     let mut cluster = Cluster::builder().replicas(3).start();
-    let (balancers, mut control) = ([cluster.balancer(), cluster.balancer()], cluster.control());
+    let (mut balancers, mut control) =
+        ([cluster.balancer(), cluster.balancer()], cluster.control());
     let script = cluster.directory().join("scenario");
     let parts = [include_str!("../scenarios/common.sh"), include_str!("../scenarios/docker.sh")];
     fs::write(&script, parts.concat()).unwrap();
@@ -29,6 +30,8 @@ fn data_outlasts_its_container_the_plugin_and_a_replica() {
         }
         "kill-api" => control.kill_9(),
         "start-api" => control.start(),
+        "kill-balancers" => balancers.iter_mut().for_each(|it| it.kill_9()),
+        "start-balancer" => balancers[0].start(),
         _ => panic!("unknown mark {mark}"),
     });
     println!("{output}");

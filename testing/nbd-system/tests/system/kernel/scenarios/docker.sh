@@ -12,6 +12,14 @@ start_plugin() {
 }
 kill_plugin() { kill -9 "$PLUGIN"; wait "$PLUGIN" 2> /dev/null || true; }
 
+start_docker() {
+    : > /tmp/dockerd.log
+    dockerd --containerd=/run/containerd.sock --iptables=false --bridge=none &>> /tmp/dockerd.log &
+    DOCKER=$!
+    wait_for grep -q 'API listen' /tmp/dockerd.log
+}
+state() { docker inspect -f '{{.State.Status}}' "$@" | xargs; }
+
 # call NAME VOLUME ID: calls the plugin as Docker does. A container would take seconds to start.
 call() {
     python3 -S -c 'import socket, sys
@@ -38,8 +46,7 @@ start_plugin
 echo 'disabled_plugins = ["cri"]' > /tmp/containerd.toml
 containerd --config /tmp/containerd.toml --address /run/containerd.sock &> /tmp/containerd.log &
 wait_for grep -qs 'successfully booted' /tmp/containerd.log
-dockerd --containerd=/run/containerd.sock --iptables=false --bridge=none > /tmp/dockerd.log 2>&1 &
-wait_for grep -qs 'API listen' /tmp/dockerd.log
+start_docker
 tar -C /usr -c bin/busybox | docker import - busybox
 
 step "a container writes to a new volume"
@@ -103,6 +110,27 @@ docker run --rm --network none -v db:/db busybox \
     busybox sh -ec 'seq "$(cat /db/count)" | cmp - /db/log; md5sum < /db/copy' > /tmp/sum
 md5sum < /tmp/data | cmp - /tmp/sum
 mark start-api
+
+step "a container returns if Docker starts before the cluster"
+SLEEPER=(--network none --stop-signal KILL -v db:/db busybox busybox sleep 1d)
+docker run -d --name always --restart always "${SLEEPER[@]}"
+docker create --name never-started --restart unless-stopped "${SLEEPER[@]}"
+kill "$DOCKER"
+wait "$DOCKER"
+wait_for is_released db
+kill_plugin
+mark kill-balancers
+NBD_DOCKER_RETRY_FOR=1s start_plugin
+start_docker
+refuses 125 "will start when db" docker run -d --name no-policy "${SLEEPER[@]}"
+[ "$(state always)" = exited ]
+kill_plugin
+start_plugin
+mark start-balancer
+wait_for grep -qx '{}' /run/cinderblock/docker/failed.json
+[ "$(state always never-started no-policy)" = "running created created" ]
+docker rm -f always never-started no-policy
+wait_for is_released db
 
 step "a fenced volume works again after its last user has left"
 call Mount db a
