@@ -44,6 +44,7 @@ pub mod enrolment;
 pub mod fill;
 pub mod history;
 pub mod job;
+pub mod kubernetes;
 pub mod node;
 pub mod operation;
 pub mod page;

@@ -1,5 +1,6 @@
 //! Checks the fields that several calls have: ids, names, sizes and capabilities.
 
+use nbd_api::kubernetes::MIGRATABLE;
 use nbd_model::is_snapshot_name;
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_mount::FileSystem;
@@ -7,6 +8,7 @@ use tonic::{Code, Result, Status};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::limits::{NAME_BYTES_MAX, PLAIN_NAME_BYTES_MAX, SIZE_STEP};
+use crate::parameters::Parameters;
 use crate::v1::volume_capability::AccessType;
 use crate::v1::volume_capability::access_mode::Mode;
 use crate::v1::{CapacityRange, VolumeCapability};
@@ -19,6 +21,8 @@ pub(crate) struct Access<'a> {
     pub(crate) read_only: bool,
     /// Whether several workloads of one machine may use the volume.
     pub(crate) is_shared: bool,
+    /// Whether another machine may follow this one as the writer of a raw device.
+    pub(crate) is_migratable: bool,
 }
 
 /// The sizes that a request allows.
@@ -34,16 +38,22 @@ impl<'a> Access<'a> {
     pub(crate) fn parse(given: Option<&'a VolumeCapability>, unsupported: Code) -> Result<Self> {
         let given = given.ok_or_else(|| missing("volume_capability"))?;
         let refuse = |reason: String| Status::new(unsupported, reason);
-        let (read_only, is_shared) = match given.access_mode.unwrap_or_default().mode() {
+        let mode = given.access_mode.unwrap_or_default().mode();
+        let is_block = matches!(given.access_type, Some(AccessType::Block(_)));
+        let is_migratable = is_block && mode == Mode::MultiNodeMultiWriter;
+        let (read_only, is_shared) = match mode {
             Mode::Unknown => return Err(missing("a known access_mode")),
             Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter => (false, false),
             Mode::SingleNodeMultiWriter => (false, true),
             Mode::SingleNodeReaderOnly => (true, false),
             Mode::MultiNodeReaderOnly => (true, true),
-            mode @ (Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => {
+            Mode::MultiNodeMultiWriter if is_migratable => (false, true),
+            Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter => {
                 return Err(refuse(format!(
                     "{} (ReadWriteMany) is not supported, because machines cannot share a \
-                     writable disk: use ReadWriteOnce, ReadWriteOncePod or ReadOnlyMany",
+                     writable disk: use ReadWriteOnce, ReadWriteOncePod or ReadOnlyMany; a \
+                     virtual machine that migrates needs `volumeMode: Block`, and a storage class \
+                     with `migratable: \"true\"`",
                     mode.as_str_name()
                 )));
             }
@@ -56,7 +66,20 @@ impl<'a> Access<'a> {
                 (Some(named.unwrap_or_default()), &mount.mount_flags[..])
             }
         };
-        Ok(Self { file_system, mount_flags, read_only, is_shared })
+        Ok(Self { file_system, mount_flags, read_only, is_shared, is_migratable })
+    }
+
+    /// Refuses `ReadWriteMany` unless the volume's `context` permits it. Without this consent, a
+    /// user might expect a shared disk.
+    pub(crate) fn check_context(&self, context: &Parameters, unsupported: Code) -> Result<()> {
+        if !self.is_migratable || context.get(MIGRATABLE).is_some_and(|value| value == "true") {
+            return Ok(());
+        }
+        Err(Status::new(
+            unsupported,
+            "ReadWriteMany needs a storage class with `migratable: \"true\"`, and serves only \
+             virtual machines that migrate: otherwise use ReadWriteOnce",
+        ))
     }
 
     /// The size of the smallest volume that has all these capabilities.
@@ -159,6 +182,21 @@ mod tests {
         ] {
             let found = parse(&mount(mode, "")).map(|access| (access.read_only, access.is_shared));
             assert_eq!(found, read_only_and_shared, "{mode:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_raw_device_of_a_migratable_class_passes_between_machines() {
+        let access_type = Some(AccessType::Block(BlockVolume {}));
+        let raw = |mode| VolumeCapability { access_type: access_type.clone(), ..mount(mode, "") };
+        assert!(!parse(&raw(Mode::SingleNodeMultiWriter)).unwrap().is_migratable);
+        assert!(parse(&raw(Mode::MultiNodeSingleWriter)).is_err());
+        let many = raw(Mode::MultiNodeMultiWriter);
+        for (value, is_permitted) in [(None, false), (Some("false"), false), (Some("true"), true)] {
+            let context: Parameters =
+                value.map(|it| (MIGRATABLE.to_owned(), it.to_owned())).into_iter().collect();
+            let checked = parse(&many).unwrap().check_context(&context, Code::InvalidArgument);
+            assert_eq!(checked.is_ok(), is_permitted, "{value:?}");
         }
     }
 
