@@ -1,5 +1,7 @@
 //! Settings of a replica process. They are validated before any socket opens, and never change.
 
+mod reserve;
+
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use nbd_service::tls::{self, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
 
+pub use self::reserve::SpaceReserve;
 pub use crate::repair::scrub::pace::ScrubRate;
 
 /// Command line of `nbd-replica`. Environment variables can replace the flags.
@@ -125,9 +128,10 @@ pub struct Tuning {
     #[arg(long, env = "NBD_DIRECT_WRITE_BYTES", default_value = "128KiB", value_name = "SIZE")]
     pub direct_write_bytes: ByteSize,
 
-    /// Space to keep free on the file system. Writes that would allocate this space are refused.
+    /// Space to keep free on the file system: a size, or a percentage such as 20%. Writes that
+    /// would allocate this space are refused.
     #[arg(long, env = "NBD_SPACE_RESERVE", default_value = "256MiB", value_name = "SIZE")]
-    pub space_reserve: ByteSize,
+    pub space_reserve: SpaceReserve,
 
     /// This node's part of a disk that it shares. Placement and health take it as the size of the
     /// disk. It refuses no write. 0 is the whole disk.

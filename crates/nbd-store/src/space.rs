@@ -101,6 +101,8 @@ pub struct SpaceGauge {
     segments: Arc<SegmentPool>,
     /// Disk space that reservations never use.
     reserve_bytes: u64,
+    /// The same as a share of the file system. The larger amount counts.
+    reserve_percent: AtomicU64,
     /// Slots that fitted in the free disk space at the last refresh, excluding the reserve.
     disk_slots: AtomicU64,
     /// The size of the file system at the last refresh, in slots.
@@ -240,6 +242,7 @@ impl SpaceGauge {
             disk,
             segments,
             reserve_bytes: reserve_bytes.max(META_HEADROOM_BYTES),
+            reserve_percent: AtomicU64::new(0),
             disk_slots: AtomicU64::new(0),
             total_slots: AtomicU64::new(0),
             free_slots: AtomicU64::new(0),
@@ -255,17 +258,32 @@ impl SpaceGauge {
         Ok(gauge)
     }
 
+    /// Keeps at least this share of the file system free, also after the file system has grown.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn set_reserve_percent(&self, percent: u8) -> io::Result<()> {
+        self.reserve_percent.store(percent.into(), Ordering::Relaxed);
+        self.refresh()
+    }
+
+    fn kept_free(&self) -> u64 {
+        let hundredth = self.total_slots.load(Ordering::Relaxed) * CHUNK_BYTES / 100;
+        let share = hundredth.saturating_mul(self.reserve_percent.load(Ordering::Relaxed));
+        share.max(self.reserve_bytes)
+    }
+
     /// Measures the free disk space. Call this about once a second, because other programs may fill
     /// the disk.
     ///
     /// # Errors
     /// An I/O error.
     pub fn refresh(&self) -> io::Result<()> {
+        self.total_slots.store(self.disk.space_total()? / CHUNK_BYTES, Ordering::Relaxed);
         // Set aside space for the log's growth, so that the log never runs out first.
-        let kept = self.reserve_bytes + self.segments.unreserved_bytes();
+        let kept = self.kept_free() + self.segments.unreserved_bytes();
         let bytes = self.disk.space_available()?.saturating_sub(kept);
         self.disk_slots.store(bytes / (CHUNK_BYTES + META_BYTES_PER_CHUNK), Ordering::Relaxed);
-        self.total_slots.store(self.disk.space_total()? / CHUNK_BYTES, Ordering::Relaxed);
         Ok(())
     }
 
@@ -280,7 +298,7 @@ impl SpaceGauge {
             self.disk_slots.load(Ordering::Relaxed) < logs + self.claimed() * REPLICAS_PER_DISK;
         let reserves = is_short && !is_planted(Fault::OwnLogOnly);
         let reserved =
-            if reserves { self.segments.reserve_growth(self.reserve_bytes) } else { Ok(()) };
+            if reserves { self.segments.reserve_growth(self.kept_free()) } else { Ok(()) };
         self.refresh().and(reserved)
     }
 

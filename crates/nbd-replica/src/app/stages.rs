@@ -42,7 +42,7 @@ use super::services::{DirectoryIdentity, GrpcParts, Services};
 use super::shards::{Birth, ShardStarter};
 use super::starting::StartupServer;
 use super::{Replica, StartError, readiness, rebuild};
-use crate::config::Config;
+use crate::config::{Config, SpaceReserve};
 use crate::diagnostics::Diagnostics;
 use crate::http::Health;
 use crate::map::start::{Stored, ask_others, open_disk};
@@ -406,6 +406,10 @@ pub(super) async fn open_store(
     config: &Config,
     disk: Option<Arc<dyn Disk>>,
 ) -> Result<NodeStore, StartError> {
+    let (space_reserve_bytes, reserve_percent) = match config.tuning.space_reserve {
+        SpaceReserve::Size(size) => (size.bytes(), 0),
+        SpaceReserve::Percent(percent) => (0, percent),
+    };
     let options = StoreOptions {
         cluster: config.cluster.name().clone(),
         node: config.node.clone(),
@@ -416,13 +420,18 @@ pub(super) async fn open_store(
             .unwrap_or(usize::MAX),
         checkpoint_log_bytes: config.tuning.checkpoint_log_bytes.bytes(),
         meta_cache_bytes: META_CACHE_BYTES,
-        space_reserve_bytes: config.tuning.space_reserve.bytes(),
+        space_reserve_bytes,
         level_max: config.level_max,
         decode_change: nbd_consensus::decode_change,
         rng_seed: rand::random(),
     };
     let (path, choice) = (config.data_dir.clone(), shard_choice(config));
-    run_blocking(move || open_blocking(&path, disk, options, choice)).await
+    run_blocking(move || {
+        let store = open_blocking(&path, disk, options, choice)?;
+        let measured = store.space.set_reserve_percent(reserve_percent);
+        measured.map(|()| store).map_err(|source| StartError::DataDir { path, source })
+    })
+    .await
 }
 
 /// The map lags behind the replicas, so it cannot say which shards the directory must have.

@@ -17,6 +17,22 @@ fn allocates(client: &mut NbdClient, offset: u64, len: u64) -> bool {
     refusal.inspect(|error| assert_eq!(error.nbd_error(), Some(NbdError::NoSpc))).is_none()
 }
 
+#[test]
+fn a_reserve_in_percent_stays_free_and_grows_with_the_disk() {
+    let disks = [MemoryDisk::new(1)];
+    disks[0].set_capacity(1000 * MIB);
+    let nodes = Nodes::start(&cluster(1, 1), &disks, &["--space-reserve=90%"]);
+    let mut client = nodes.connect(0);
+    // The log takes about 75 MiB of the tenth that the node may use.
+    wait_until("space outside the reserve", || allocates(&mut client, 0, MIB));
+    assert!(!allocates(&mut client, MIB, 50 * MIB));
+    disks[0].set_capacity(1500 * MIB);
+    wait_until("a tenth of the new space", || allocates(&mut client, MIB, 50 * MIB));
+    assert!(!allocates(&mut client, 51 * MIB, 50 * MIB));
+    drop(client);
+    nodes.stop();
+}
+
 /// A leader ignores the disk of a replica that does not answer within an election timeout.
 mod timed {
     use super::*;

@@ -73,6 +73,9 @@ fn space(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
         let advice = if reply.disk_free_bytes < CHECKPOINT_BYTES_MIN && !reply.has_spare_file {
             "delete other files on this file system first, or grow it: deleting volumes or \
              snapshots frees nothing while it is completely full"
+        } else if reply.disk_free_bytes / (reply.disk_bytes / 100) >= WRITABLE_PERCENT_MIN {
+            "delete or trim volumes, or grow the file system; `df` shows more free space, because \
+             the node keeps some for its log and for --space-reserve"
         } else {
             "delete or trim volumes, or grow the file system"
         };
