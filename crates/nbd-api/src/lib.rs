@@ -13,6 +13,7 @@
 //! - [`repository`], [`job`]: the backups that the cluster makes itself.
 //! - [`receiver`]: notifications; [`project`]: quotas.
 //! - [`claims`]: the labels of deleted claims of Kubernetes.
+//! - [`kubernetes`]: the labels that describe a claim.
 //! - [`fill`]: standbys and unfinished volumes.
 //! - [`certificate`]: the renewal of certificates.
 //! - [`enrolment`], [`access`]: invitations and joins; the cluster's tokens and certificates.

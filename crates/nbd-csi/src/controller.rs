@@ -2,17 +2,19 @@
 //!
 //! All that a later call must know is in these labels, so any controller can repeat any call.
 
+mod claim;
 mod create;
 mod delete;
 mod snapshots;
 
+use nbd_api::kubernetes::{SIZE_LABEL, requested_size, size_label};
 use nbd_api::{ResizeVolume, Snapshot, UpdateVolume, VolumeDetails};
 use nbd_api_client::requests::{self, List};
 use nbd_api_client::{Client, SETTING_OPTIONS};
 use nbd_model::is_snapshot_name;
 use nbd_mount::Busy;
 use tonic::{Code, Result, Status};
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::calls::lock;
 use crate::request::{Access, Sizes, missing, required};
@@ -39,11 +41,13 @@ const DELETED: &str = nbd_api::DELETED_LABEL;
 pub(crate) struct Controller {
     api: Client,
     busy: Busy,
+    /// The mark of the machines that have the driver, unless all have it.
+    topology: Option<v1::Topology>,
 }
 
 impl Controller {
-    pub(crate) fn new(api: Client) -> Self {
-        Self { api, busy: Busy::default() }
+    pub(crate) fn new(api: Client, topology: Option<v1::Topology>) -> Self {
+        Self { api, busy: Busy::default(), topology }
     }
 
     pub(crate) fn capabilities(
@@ -72,13 +76,17 @@ impl Controller {
         let volume_capabilities = request.volume_capabilities.clone();
         volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
         let size = self.live_volume(name)?.volume.size;
-        let message = match Access::size_min(&volume_capabilities, Code::FailedPrecondition) {
+        let volume_context = request.volume_context.clone();
+        let needed =
+            Access::size_min(&volume_capabilities, &volume_context, Code::FailedPrecondition);
+        let message = match needed {
             Ok(needed) if needed <= size => String::new(),
             Ok(needed) => format!("the volume has {size} bytes, but needs {needed}"),
             Err(status) if status.code() == Code::FailedPrecondition => status.message().to_owned(),
             Err(status) => return Err(status),
         };
-        let confirmed = message.is_empty().then_some(Confirmed { volume_capabilities });
+        let confirmed =
+            message.is_empty().then_some(Confirmed { volume_context, volume_capabilities });
         Ok(v1::ValidateVolumeCapabilitiesResponse { confirmed, message })
     }
 
@@ -93,9 +101,17 @@ impl Controller {
             Access::parse(given, Code::InvalidArgument)?;
         }
         let _lock = lock(&self.busy, name)?;
-        let present = self.live_volume(name)?.volume.size;
-        let size = sizes.at_least(present, "a volume never shrinks, and its size")?;
+        let present = self.live_volume(name)?.volume;
+        let size = sizes.at_least(present.size, "a volume never shrinks, and its size")?;
         self.resize(name, ResizeVolume { size, force: false })?;
+        if requested_size(&present.labels, size).is_none() {
+            match self.relabel(name, [(SIZE_LABEL, Some(size_label(sizes.required, size)))]) {
+                Ok(_) => {}
+                Err(status) if status.code() == Code::Unavailable => return Err(status),
+                // A volume without room for another label must still grow.
+                Err(status) => warn!(volume = name, %status, "cannot record the requested size"),
+            }
+        }
         info!(volume = name, size, "volume grown");
         // Even a raw device learns its new size only from the node.
         let capacity_bytes = size.cast_signed();

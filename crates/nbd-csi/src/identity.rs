@@ -8,6 +8,8 @@ use crate::v1::{self, PluginCapability};
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) name: String,
+    /// Whether only some machines have the driver.
+    pub(crate) has_topology: bool,
 }
 
 impl v1::identity_server::Identity for Identity {
@@ -26,10 +28,14 @@ impl v1::identity_server::Identity for Identity {
     ) -> Result<Response<v1::GetPluginCapabilitiesResponse>> {
         let controller = Service { r#type: service::Type::ControllerService.into() };
         let online = VolumeExpansion { r#type: volume_expansion::Type::Online.into() };
-        let capabilities = vec![
+        let mut capabilities = vec![
             PluginCapability { service: Some(controller), volume_expansion: None },
             PluginCapability { service: None, volume_expansion: Some(online) },
         ];
+        if self.has_topology {
+            let topology = Service { r#type: service::Type::VolumeAccessibilityConstraints.into() };
+            capabilities.push(PluginCapability { service: Some(topology), volume_expansion: None });
+        }
         Ok(Response::new(v1::GetPluginCapabilitiesResponse { capabilities }))
     }
 

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use nbd_access::Project;
+use nbd_api::kubernetes::{CLAIM_LABEL, CLASS_LABEL, MIGRATABLE, NAMESPACE_LABEL};
 use nbd_api::{Labels, UpdateVolume, VolumeSettings};
 use nbd_api_client::{SETTING_OPTIONS, set_option};
 use tonic::{Result, Status};
@@ -11,6 +12,9 @@ pub(crate) type Parameters = HashMap<String, String>;
 
 pub(crate) const PROJECT: &str = "project";
 
+/// The name of the storage class itself, which the provisioner does not pass on.
+pub(crate) const CLASS: &str = "class";
+
 const DEFAULT_PROJECT: &str = "kubernetes";
 
 /// The prefix of the parameters that the sidecars add.
@@ -18,10 +22,10 @@ const RESERVED: &str = "csi.storage.k8s.io/";
 
 /// Those of them that become labels.
 const LABELS: [(&str, &str); 4] = [
-    ("pvc/name", "kubernetes/claim"),
-    ("pvc/namespace", "kubernetes/namespace"),
+    ("pvc/name", CLAIM_LABEL),
+    ("pvc/namespace", NAMESPACE_LABEL),
     ("volumesnapshot/name", "kubernetes/snapshot"),
-    ("volumesnapshot/namespace", "kubernetes/namespace"),
+    ("volumesnapshot/namespace", NAMESPACE_LABEL),
 ];
 
 /// Refuses other parameters than `known`, so that a typing error does not go unnoticed.
@@ -35,6 +39,15 @@ pub(crate) fn only(parameters: &Parameters, known: &[&str]) -> Result<()> {
 pub(crate) fn project(parameters: &Parameters) -> Result<Project> {
     let project = parameters.get(PROJECT).map_or(DEFAULT_PROJECT, String::as_str);
     project.parse::<Project>().map_err(|why| invalid(PROJECT, &why.to_string()))
+}
+
+/// What Kubernetes stores with the volume, and gives to the nodes.
+pub(crate) fn context(parameters: &Parameters) -> Result<Parameters> {
+    match parameters.get(MIGRATABLE).map(|value| value.trim()) {
+        None | Some("false") => Ok(Parameters::new()),
+        Some("true") => Ok([(MIGRATABLE.to_owned(), "true".to_owned())].into()),
+        Some(_) => Err(invalid(MIGRATABLE, "expected true or false")),
+    }
 }
 
 /// The parameters that can change after a volume was created.
@@ -54,7 +67,12 @@ pub(crate) fn change(settings: VolumeSettings) -> UpdateVolume {
 
 pub(crate) fn labels(parameters: &Parameters) -> Labels {
     let value = |name| parameters.get(&format!("{RESERVED}{name}")).cloned();
-    LABELS.into_iter().filter_map(|(name, label)| Some((label.to_owned(), value(name)?))).collect()
+    let class = parameters.get(CLASS).map(|name| (CLASS_LABEL.to_owned(), name.clone()));
+    LABELS
+        .into_iter()
+        .filter_map(|(name, label)| Some((label.to_owned(), value(name)?)))
+        .chain(class)
+        .collect()
 }
 
 fn invalid(name: &str, why: &str) -> Status {

@@ -83,10 +83,15 @@ impl<'a> Access<'a> {
     }
 
     /// The size of the smallest volume that has all these capabilities.
-    pub(crate) fn size_min(all: &'a [VolumeCapability], unsupported: Code) -> Result<u64> {
+    pub(crate) fn size_min(
+        all: &'a [VolumeCapability],
+        context: &Parameters,
+        unsupported: Code,
+    ) -> Result<u64> {
         all.iter().try_fold(SIZE_STEP, |size, given| {
-            let file_system = Self::parse(Some(given), unsupported)?.file_system;
-            Ok(size.max(file_system.map_or(0, FileSystem::size_min)))
+            let access = Self::parse(Some(given), unsupported)?;
+            access.check_context(context, unsupported)?;
+            Ok(size.max(access.file_system.map_or(0, FileSystem::size_min)))
         })
     }
 }
@@ -210,7 +215,11 @@ mod tests {
         assert_eq!(file_system(named("ntfs")), Err(Code::FailedPrecondition));
         assert_eq!(file_system(of_type(Some(AccessType::Block(BlockVolume {})))), Ok(None));
         assert_eq!(file_system(of_type(None)), Err(Code::InvalidArgument));
-        let size = Access::size_min(&[named("xfs"), named("ext4")], Code::InvalidArgument);
+        let size = Access::size_min(
+            &[named("xfs"), named("ext4")],
+            &Parameters::new(),
+            Code::InvalidArgument,
+        );
         assert_eq!(size.unwrap(), FileSystem::Xfs.size_min());
     }
 

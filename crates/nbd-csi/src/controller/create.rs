@@ -1,15 +1,16 @@
 //! Creates volumes and clones. A retry completes the steps that are missing.
 
 use nbd_api::claims::EMPTIED_BYTES;
+use nbd_api::kubernetes::{MIGRATABLE, SIZE_LABEL, TOPOLOGY_LABEL, size_label};
 use nbd_api::{CreateVolume, Labels, ResizeVolume, VolumeDetails, VolumeSettings};
 use nbd_api_client::{SETTING_OPTIONS, requests};
 use tonic::{Code, Result, Status};
 use tracing::{info, warn};
 
-use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST, is_deleted};
+use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST, claim, is_deleted};
 use crate::calls::lock;
 use crate::limits::{ANCESTORS_TO_FLATTEN, ANCESTORS_TO_WAIT, DEFAULT_SIZE, SIZE_STEP};
-use crate::parameters::{self, PROJECT};
+use crate::parameters::{self, CLASS, PROJECT, Parameters};
 use crate::request::{Access, Sizes, digest, missing, required, stored_name};
 use crate::status::of_api;
 use crate::v1::{self, volume_content_source::Type};
@@ -23,6 +24,7 @@ struct Wanted<'a> {
     source: Option<Source<'a>>,
     settings: VolumeSettings,
     labels: Labels,
+    context: Parameters,
 }
 
 #[derive(Clone, Copy)]
@@ -37,6 +39,7 @@ impl Controller {
         request: &v1::CreateVolumeRequest,
     ) -> Result<v1::CreateVolumeResponse> {
         let wanted = Wanted::parse(request)?;
+        self.check_topology(request)?;
         let name = wanted.name.as_str();
         let _lock = lock(&self.busy, name)?;
         let found = match self.volume(name)? {
@@ -57,17 +60,43 @@ impl Controller {
         let volume = v1::Volume {
             volume_id: name.to_owned(),
             capacity_bytes: size.cast_signed(),
+            volume_context: wanted.context.clone(),
+            accessible_topology: self.topology.iter().cloned().collect(),
             content_source: request.volume_content_source.clone(),
         };
         Ok(v1::CreateVolumeResponse { volume: Some(volume) })
     }
 
+    fn check_topology(&self, request: &v1::CreateVolumeRequest) -> Result<()> {
+        let (Some(own), Some(wanted)) = (&self.topology, &request.accessibility_requirements)
+        else {
+            return Ok(());
+        };
+        let is_possible = |place: &v1::Topology| {
+            own.segments
+                .iter()
+                .all(|(key, value)| place.segments.get(key).is_none_or(|it| it == value))
+        };
+        if wanted.requisite.is_empty() || wanted.requisite.iter().any(is_possible) {
+            return Ok(());
+        }
+        Err(Status::resource_exhausted(
+            "no permitted machine has the driver: remove allowedTopologies from the storage class",
+        ))
+    }
+
     fn begin(&self, wanted: &Wanted<'_>) -> Result<VolumeDetails> {
         let mut labels = wanted.labels.clone();
+        let mut final_size = wanted.size;
         if let Some(source) = wanted.source {
             let (size, ancestors) = self.size_and_ancestors(source)?;
             wanted.sizes.at_least(size, "the size of the source")?;
+            final_size = final_size.max(size);
             labels.insert(ANCESTORS.to_owned(), ancestors.saturating_add(1).to_string());
+        }
+        labels.insert(SIZE_LABEL.to_owned(), size_label(wanted.sizes.required, final_size));
+        if self.topology.is_some() {
+            labels.insert(TOPOLOGY_LABEL.to_owned(), "true".to_owned());
         }
         let body = CreateVolume {
             size: wanted.source.is_none().then_some(wanted.size),
@@ -125,7 +154,9 @@ impl<'a> Wanted<'a> {
     fn parse(request: &'a v1::CreateVolumeRequest) -> Result<Self> {
         let name = stored_name(&request.name)?;
         request.volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
-        let mut floor = Access::size_min(&request.volume_capabilities, Code::InvalidArgument)?;
+        let context = parameters::context(&request.parameters)?;
+        let mut floor =
+            Access::size_min(&request.volume_capabilities, &context, Code::InvalidArgument)?;
         let source = request.volume_content_source.as_ref().map(Source::parse).transpose()?;
         let sizes = Sizes::parse(request.capacity_range)?;
         if sizes.required == 0 && source.is_none() {
@@ -133,7 +164,8 @@ impl<'a> Wanted<'a> {
         }
         let size = sizes.at_least(floor, "the smallest size for this file system or device")?;
 
-        parameters::only(&request.parameters, &[&[PROJECT][..], &SETTING_OPTIONS].concat())?;
+        let known = [&[PROJECT][..], &SETTING_OPTIONS, &[MIGRATABLE, CLASS]].concat();
+        parameters::only(&request.parameters, &known)?;
         parameters::only(&request.mutable_parameters, &SETTING_OPTIONS)?;
         let mut given = request.parameters.clone();
         given.extend(request.mutable_parameters.clone());
@@ -141,11 +173,14 @@ impl<'a> Wanted<'a> {
         let origin = source.map(|source| format!("{} {size}", source.id)).unwrap_or_default();
         let values =
             SETTING_OPTIONS.map(|name| given.get(name).map_or("", String::as_str)).join("\n");
+        let migratable = if context.is_empty() { "" } else { "\nmigratable" };
         let mut labels = parameters::labels(&given);
+        labels.extend(claim::labels(&request.volume_capabilities)?);
         labels.insert(CREATED_BY.to_owned(), DRIVER.to_owned());
-        labels.insert(REQUEST.to_owned(), digest(&format!("{origin}\n{values}")));
+        labels.insert(REQUEST.to_owned(), digest(&format!("{origin}\n{values}{migratable}")));
         let name = format!("{}/{name}", parameters::project(&given)?);
-        Ok(Self { name, sizes, size, source, settings: parameters::settings(&given)?, labels })
+        let settings = parameters::settings(&given)?;
+        Ok(Self { name, sizes, size, source, settings, labels, context })
     }
 
     /// Refuses a volume that an earlier attempt of this request cannot have made.

@@ -200,7 +200,7 @@ impl Controller {
     }
 
     /// Sets and removes labels in one step. Returns the volume as it is right after that step.
-    fn relabel(
+    pub(super) fn relabel(
         &self,
         name: &str,
         labels: impl IntoIterator<Item = (&'static str, Option<String>)>,
@@ -276,7 +276,7 @@ mod tests {
         ] {
             let server = ScriptedServer::start([reply]);
             let client = Client::new(server.url.parse().unwrap(), None, None).unwrap();
-            let end = Controller::new(client).end_of_keeping(None);
+            let end = Controller::new(client, None).end_of_keeping(None);
             assert_eq!(end.map(|end| Timestamp::now() < end).map_err(|it| it.code()), expected);
         }
     }

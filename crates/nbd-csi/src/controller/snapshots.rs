@@ -1,5 +1,6 @@
 //! Takes and lists snapshots.
 
+use nbd_api::kubernetes::{SIZE_LABEL, requested_size};
 use nbd_api::{CreateSnapshot, Page, ProblemType, Snapshot};
 use nbd_api_client::Error;
 use nbd_api_client::requests::{self, List};
@@ -35,8 +36,10 @@ impl Controller {
                 return Err(Status::already_exists(message));
             }
             None => {
-                let count = ancestors(&self.live_volume(volume)?);
+                let mut source = self.live_volume(volume)?;
+                let count = ancestors(&source);
                 let mut labels = parameters::labels(&request.parameters);
+                labels.extend(source.volume.labels.remove_entry(SIZE_LABEL));
                 labels.insert(CREATED_BY.to_owned(), DRIVER.to_owned());
                 labels.insert(ANCESTORS.to_owned(), count.to_string());
                 let (key, body) = (digest(&name), CreateSnapshot { name: Some(name), labels });
@@ -56,7 +59,8 @@ impl Controller {
             return Err(Status::invalid_argument("max_entries is negative"));
         }
         let volume = optional(&request.source_volume_id);
-        let (mut snapshots, mut next_token) = (Vec::new(), request.starting_token.clone());
+        let (mut snapshots, mut next_token) =
+            (Vec::<Snapshot>::new(), request.starting_token.clone());
         if let Some(id) = optional(&request.snapshot_id) {
             let is_of_volume = |found: &Snapshot| volume.is_none_or(|name| name == found.volume);
             snapshots.extend(self.snapshot(id)?.filter(is_of_volume));
@@ -65,6 +69,12 @@ impl Controller {
                     "the snapshot {id:?} would be deleted with its claim: protect it with `nbdctl \
                      snapshot keep`"
                 )));
+            }
+            if let Some(imported) = snapshots.first_mut()
+                && !imported.labels.contains_key(SIZE_LABEL)
+                && let Some(mut source) = self.volume(&imported.volume)?
+            {
+                imported.labels.extend(source.volume.labels.remove_entry(SIZE_LABEL));
             }
             next_token.clear();
         } else {
@@ -107,8 +117,10 @@ fn own(volume: Option<&str>) -> List<Snapshot> {
 fn view(snapshot: Snapshot) -> v1::Snapshot {
     let time = snapshot.created.unwrap_or_default();
     let time = v1::Timestamp { seconds: time.as_second(), nanos: time.subsec_nanosecond() };
+    // The provisioner refuses to restore into a claim that asks for less than this size.
+    let size = requested_size(&snapshot.labels, snapshot.size).unwrap_or(snapshot.size);
     v1::Snapshot {
-        size_bytes: snapshot.size.cast_signed(),
+        size_bytes: size.cast_signed(),
         snapshot_id: snapshot.export,
         source_volume_id: snapshot.volume,
         creation_time: Some(time),

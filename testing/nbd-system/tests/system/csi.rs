@@ -1,5 +1,6 @@
 //! The CSI driver with a real cluster. The calls that need a kernel are in `kernel/long/csi.rs`.
 
+mod classes;
 mod driver;
 mod faults;
 mod refusals;

@@ -149,6 +149,7 @@ impl Driver {
             volume_id: id.into(),
             staging_target_path: self.socket.with_extension("stage").display().to_string(),
             volume_capability: Some(capability("", mode)),
+            volume_context: map(&[]),
         };
         self.call("Node/NodeStageVolume", request)
     }

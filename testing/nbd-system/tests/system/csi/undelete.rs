@@ -18,7 +18,7 @@ const OLD: u8 = 1;
 const NEW: u8 = 2;
 
 impl Site {
-    fn keeping(time: &str) -> Self {
+    pub(super) fn keeping(time: &str) -> Self {
         let mut site = Self::start();
         site.cluster.wait_for_map();
         site.run(&format!("cluster set --keep-deleted {time}"), 0);
@@ -27,7 +27,7 @@ impl Site {
 
     /// Runs `nbdctl`, which must exit with `code`. Returns both of its outputs.
     #[track_caller]
-    fn run(&self, line: &str, code: i32) -> String {
+    pub(super) fn run(&self, line: &str, code: i32) -> String {
         let mut command = nbdctl();
         command.env("NBDCTL_SERVER", format!("127.0.0.1:{}", self.control.http_address().1));
         command.env("NBDCTL_NBD", format!("127.0.0.1:{}", self.balancer.nbd_address().1));
