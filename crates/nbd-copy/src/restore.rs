@@ -39,6 +39,8 @@ pub struct Options {
     pub repository: Option<Repository>,
     /// If empty, all volumes.
     pub names: Vec<String>,
+    /// Only the volumes that have all these labels in their backup.
+    pub labels: Vec<(String, String)>,
     /// Without names, also restore the volumes that their cluster has deleted.
     pub with_deleted: bool,
     /// Restore the only volume under this name.

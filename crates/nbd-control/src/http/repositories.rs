@@ -9,6 +9,7 @@ use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
 
 use super::input::{Body, Params, Segments};
 use super::location::with_location;
+use super::volume_list::labels_of;
 use crate::paging::cursor;
 use crate::repositories::search::{self, Found, Summary, Wanted};
 use crate::service::problem::ErrorResponse;
@@ -91,6 +92,8 @@ pub(super) async fn remove(
     operation_id = "listBackedUpVolumes",
     params(
         ("name" = String, Path, description = "The repository's name."),
+        ("label" = Option<Vec<String>>, Query, description =
+            "Only volumes whose last backup has this label, as `name=value`. Can be repeated."),
         ("limit" = Option<u32>, Query, minimum = 1, maximum = 1000, description = "The page size."),
         ("cursor" = Option<String>, Query, description = "`next` of the previous page."),
     ),
@@ -101,8 +104,10 @@ pub(super) async fn volumes(
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<Json<Page<BackedUpVolume>>, ErrorResponse> {
-    params.only(&["limit", "cursor"], &[])?;
-    let (wanted, limit) = (Wanted::Volumes { after: params.cursor()? }, params.limit()?);
+    params.only(&["limit", "cursor"], &["label"])?;
+    let contradiction = || ErrorResponse::malformed("label", "gives one label two values");
+    let labels = labels_of(&params)?.ok_or_else(contradiction)?.into_iter().collect();
+    let (wanted, limit) = (Wanted::Volumes { after: params.cursor()?, labels }, params.limit()?);
     let found = search::find(&api, &name, wanted, limit as usize).await?;
     let view =
         |it: Summary| BackedUpVolume { volume: it.volume, last_backup: it.taken, size: it.size };

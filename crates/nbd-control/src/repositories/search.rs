@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use nbd_access::Principal;
-use nbd_api::Timestamp;
+use nbd_api::{Labels, Timestamp};
 use nbd_backup::{Backup, Catalog, Error, Id, Repository, VolumeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -38,6 +38,9 @@ pub(crate) enum Wanted {
     /// The newest one under each name, in the order of the names.
     Volumes {
         after: Option<String>,
+        /// A name is left out unless that backup has all these labels.
+        #[serde(default)]
+        labels: Labels,
     },
     /// Those of one volume, newest first.
     Backups {
@@ -63,6 +66,9 @@ pub(crate) struct Summary {
     pub(crate) volume: String,
     pub(crate) taken: Timestamp,
     pub(crate) size: u64,
+    /// Only the search itself needs them, and they might not fit into a note.
+    #[serde(skip)]
+    labels: Labels,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -177,10 +183,13 @@ impl Search {
         let caller = Principal::decode(&self.caller);
         backups.retain(|it| caller.manages(&it.volume));
         match &self.wanted {
-            Wanted::Volumes { after } => {
+            Wanted::Volumes { after, labels } => {
                 backups.retain(|it| Some(&it.volume) > after.as_ref());
                 backups.sort_by(|a, b| (&a.volume, b.taken).cmp(&(&b.volume, a.taken)));
                 backups.dedup_by(|a, b| a.volume == b.volume);
+                backups.retain(|it| {
+                    labels.iter().all(|(name, value)| it.labels.get(name) == Some(value))
+                });
             }
             Wanted::Backups { before, .. } => {
                 backups.retain(|it| before.is_none_or(|before| (it.taken, it.id) < before));
@@ -242,6 +251,7 @@ fn summaries<'a>(
         volume: backup.volume.clone(),
         taken: backup.snapshot.created,
         size: backup.snapshot.size,
+        labels: backup.settings.labels.clone(),
     };
     backups.into_iter().map(summary).collect()
 }
@@ -260,6 +270,7 @@ mod tests {
             volume: names[usize::from(number)].to_owned(),
             taken: Timestamp::from_second(number.into()).unwrap(),
             size: number.into(),
+            labels: Labels::new(),
         }
     }
 
@@ -275,7 +286,8 @@ mod tests {
         let by_id = Wanted::WithId { volume: "shop/db".into(), id: backup(0).id };
         assert_eq!(select("admin", by_id.clone(), None), (vec![0], false));
         assert_eq!(select("shop/web", by_id, None), (vec![], false));
-        assert_eq!(select("shop/web", Wanted::Volumes { after: None }, None), (vec![3, 1], false));
+        let all = Wanted::Volumes { after: None, labels: Labels::new() };
+        assert_eq!(select("shop/web", all, None), (vec![3, 1], false));
     }
 
     #[test]

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nbd_access::RULE_PREFIX;
+use nbd_api::kubernetes::CLAIM_LABEL;
 use nbd_api::{
-    CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL, Volume,
+    CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, Labels, MIRROR_LABEL, STANDBY_OF_LABEL, Volume,
     VolumeSettings,
 };
 use nbd_backup::{Backup, Deletions, Leases, Repository};
@@ -65,6 +66,7 @@ impl SavedVolume {
         if let Some(name) = copy_name {
             (self.name, self.is_copy) = (name.to_owned(), true);
             self.settings.labels.retain(|label, _| !label.starts_with(RULE_PREFIX));
+            self.settings.labels.remove(CLAIM_LABEL);
         }
     }
 
@@ -140,9 +142,13 @@ impl Options {
         [MANIFEST_FILE, UNFINISHED_FILE].iter().any(|it| self.source.join(it).exists())
     }
 
+    fn selects(&self, labels: &Labels) -> bool {
+        self.labels.iter().all(|(name, value)| labels.get(name) == Some(value))
+    }
+
     /// Fails if the options contradict each other or the source. Needs no open repository.
     pub fn check(&self) -> Result<(), Failure> {
-        if self.new_name.is_some() && self.names.len() != 1 {
+        if self.new_name.is_some() && self.names.len() != 1 && self.labels.is_empty() {
             return Err(Failure::invalid("--as needs the name of exactly one volume to restore"));
         }
         if self.has_images() && self.choice.is_set() {
@@ -173,6 +179,15 @@ pub(super) async fn selected(
         Some(repository) => in_repository(options, repository, leases, failed, progress).await?,
         None => in_directory(options)?,
     };
+    volumes.retain(|saved| options.selects(&saved.settings.labels));
+    if volumes.is_empty() && !options.labels.is_empty() {
+        return Err(Failure::new(NotFound, "the backup has no volume with these labels"));
+    }
+    if volumes.len() > 1 && options.new_name.is_some() {
+        let failure = Failure::invalid("--as needs one volume, but several have these labels");
+        let note = |failure: Failure, saved: &SavedVolume| failure.note(human::name(&saved.name));
+        return Err(volumes.iter().fold(failure, note).hint("name one of them instead"));
+    }
     for saved in &mut volumes {
         let copy_name = options.new_name.as_deref().filter(|name| *name != saved.name);
         saved.prepare(copy_name);
@@ -194,7 +209,9 @@ async fn in_repository(
     };
     if backups.is_empty() {
         failed.check("nothing was restored")?;
-        return Err(options.choice.missing("the repository"));
+        if options.labels.is_empty() {
+            return Err(options.choice.missing("the repository"));
+        }
     }
     let mut volumes = Vec::new();
     for (at, backup) in backups.into_iter().enumerate() {
@@ -235,15 +252,15 @@ async fn of_all_volumes(
             Some(At::Time(time)) => deletions.since(&backup).await?.is_some_and(|it| it <= time),
             Some(At::Id(_)) => false,
         };
-        if is_deleted {
+        if !is_deleted {
+            backups.push(backup);
+        } else if options.selects(&backup.settings.labels) {
             let (name, id, time) =
                 (human::name(&backup.volume), backup.id, backup.snapshot.created);
             progress.warn(&format!(
                 "skipping the deleted volume {name}, whose last backup is {id} of {time:.0}; \
                  name it, or add --with-deleted"
             ));
-        } else {
-            backups.push(backup);
         }
     }
     backups.sort_by_key(|backup| (backup.volume.clone(), Reverse(backup.sequence)));
@@ -254,6 +271,8 @@ async fn of_all_volumes(
         }
         is_namesake
     });
+    // Other backups need no lease and no warning.
+    backups.retain(|backup| options.selects(&backup.settings.labels));
     if !matches!(options.choice.at, Some(At::Id(_))) {
         for backup in &backups {
             let mixed = repository.namesake_of(backup).await?;

@@ -13,6 +13,7 @@ use crate::copying::{
 };
 use crate::failure::Failure;
 use crate::human;
+use crate::labels::Label;
 
 /// Flags of `nbdctl restore`.
 #[derive(Debug, clap::Args)]
@@ -25,6 +26,7 @@ If a volume exists and differs from the backup, nbdctl changes nothing, and the 
 Examples:
   nbdctl restore s3://bucket/prod --key-file prod.key     # the newest backup of each volume
   nbdctl restore s3://bucket/prod db --at 2026-12-18 --as db2
+  nbdctl restore s3://bucket/prod --label kubernetes/namespace=shop
   nbdctl restore /mnt/backups/monday
   nbdctl restore /mnt/backups/monday vol1 --overwrite
   nbdctl restore /mnt/backups/monday --check              # needs no cluster")]
@@ -36,6 +38,11 @@ pub(crate) struct Args {
     /// The volumes to restore. Default: all that were not deleted.
     #[arg(value_name = "VOLUME")]
     names: Vec<String>,
+
+    /// Restore only the volumes that have this label in their backup. Repeat the option to require
+    /// several labels.
+    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", conflicts_with = "names")]
+    labels: Vec<Label>,
 
     /// Without names, also restore the volumes that were deleted before the last run of `backup`.
     #[arg(long, conflicts_with = "names")]
@@ -106,6 +113,7 @@ async fn open(args: &Args) -> Result<Options, Failure> {
         source: args.source.clone(),
         repository: None,
         names: args.names.clone(),
+        labels: args.labels.iter().map(|it| (it.key.clone(), it.value.clone())).collect(),
         with_deleted: args.with_deleted,
         new_name: args.new_name.clone(),
         choice: args.choice.get(),

@@ -91,7 +91,7 @@ async fn last_backups(api: &Scope, after: &str) -> Result<LastBackups, ErrorResp
     let after = (!after.is_empty()).then(|| after.to_owned());
     let cursor = after.clone().map(volume_list::cursor_after).unwrap_or_default();
     let asked = params(&[("cursor", &cursor), ("limit", &PAGE_ROWS.to_string())]);
-    let wanted = Wanted::Volumes { after };
+    let wanted = Wanted::Volumes { after, labels: Default::default() };
     let (volumes, (lists, failures)) =
         tokio::join!(volume_list::list(api.clone(), asked), search_all(api, &wanted));
     let (mut rows, mut ends) = (BTreeMap::new(), Vec::new());

@@ -1,12 +1,15 @@
 //! `nbdctl volume restore`: lets the cluster restore a volume from one of its repositories.
 
 use clap::builder::NonEmptyStringValueParser;
-use nbd_api::repository::RestoreVolume;
+use nbd_api::repository::{BackedUpVolume, RestoreVolume};
+use nbd_api_client::ListScope;
 use nbd_copy::At;
 
-use crate::api::requests;
+use crate::api::{requests, with_labels};
 use crate::commands::operation;
-use crate::failure::Failure;
+use crate::failure::{Failure, NOT_FOUND};
+use crate::human;
+use crate::labels::Label;
 use crate::output::CommandContext;
 
 pub(super) const HELP: &str = "\
@@ -14,6 +17,7 @@ Examples:
   nbdctl repo backups offsite db
   nbdctl volume restore db --repo offsite --at 2027-01-03 --as db2 --wait
   nbdctl volume restore db --repo offsite --overwrite
+  nbdctl volume restore --repo offsite -l kubernetes/namespace=shop -l kubernetes/claim=db
 
 The cluster does the work, so this machine needs no key. Ctrl-C ends only the wait.
 `nbdctl restore` reads a repository that the cluster does not know.";
@@ -21,7 +25,12 @@ The cluster does the work, so this machine needs no key. Ctrl-C ends only the wa
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// The name of the volume in the repository.
-    volume: String,
+    #[arg(required_unless_present = "labels")]
+    volume: Option<String>,
+    /// Restore the one volume that has this label in its last backup. Repeat the option to require
+    /// several labels.
+    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", conflicts_with = "volume")]
+    labels: Vec<Label>,
     /// The repository, by its name in `nbdctl repo list`.
     #[arg(long, alias = "repository")]
     repo: String,
@@ -41,7 +50,8 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(mut context: CommandContext, args: Args) -> Result<(), Failure> {
-    let Args { volume, repo, at, new_name, overwrite, wait } = args;
+    let Args { volume, labels, repo, at, new_name, overwrite, wait } = args;
+    let volume = volume.map_or_else(|| labelled(&context, &repo, &labels), Ok)?;
     let (at, backup) = match at {
         None => (None, None),
         Some(At::Time(time)) => (Some(time.to_string()), None),
@@ -50,4 +60,23 @@ pub(super) fn run(mut context: CommandContext, args: Args) -> Result<(), Failure
     let body = RestoreVolume { volume, at, backup, new_name, overwrite };
     let started = context.client.send(&requests::restore_volume(&repo, &body))?;
     operation::report_started(&mut context, &started, wait)
+}
+
+/// Never guesses: the newest volume of a claim that was created again may be empty.
+fn labelled(context: &CommandContext, repo: &str, labels: &[Label]) -> Result<String, Failure> {
+    let list = with_labels(requests::backed_up_volumes(repo), labels);
+    let found = context.client.collect(&list, ListScope::All)?.items;
+    match found.as_slice() {
+        [] => Err(Failure::new(NOT_FOUND, "the repository has no volume with these labels")),
+        [only] => Ok(only.volume.clone()),
+        several => {
+            let note = |failure: Failure, it: &BackedUpVolume| {
+                let name = human::name(&it.volume);
+                failure.note(format!("{name} has its last backup from {:.0}", it.last_backup))
+            };
+            let failure =
+                Failure::usage("a restore takes one volume, but several have these labels");
+            Err(several.iter().fold(failure, note).hint("name one of them instead"))
+        }
+    }
 }

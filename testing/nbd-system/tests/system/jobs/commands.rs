@@ -52,6 +52,30 @@ fn a_job_keeps_the_chosen_backups_and_each_restores_equal() {
 }
 
 #[test]
+fn labels_select_the_volumes_of_a_restore() {
+    let (_site, shell) = Site::start();
+    shell.add_repository("repo");
+    shell.run("volume create db --size 1MiB -l team=shop -l role=db");
+    shell.run("volume create web --size 1MiB -l team=shop");
+    shell.run("volume create lab --size 1MiB -l role=db");
+    shell.import("monday", 1, "db --overwrite");
+    shell.run("job add nightly --repo offsite --every 7d");
+    shell.run("job run nightly --wait");
+    shell.run("job rm nightly");
+    shell.run("volume rm db web lab --with-snapshots --force --yes");
+    let local = "restore repo --key-file key";
+    for (restore, copy) in [("volume restore --repo offsite --wait", "a"), (local, "b")] {
+        shell.prints(&format!("{restore} -l team=typo"), 2, "no volume with these labels");
+        shell.prints(&format!("{restore} -l team=shop --as {copy}"), 64, "web");
+        shell.prints(&format!("{restore} db -l team=shop"), 64, "--label");
+        shell.run(&format!("{restore} -l team=shop -l role=db --as {copy}"));
+        shell.assert_content(copy, "monday");
+    }
+    shell.run(&format!("{local} -l team=shop"));
+    assert_eq!(shell.column("volume list", "name"), ["a", "b", "db", "web"]);
+}
+
+#[test]
 fn bad_input_changes_nothing() {
     let (_site, shell) = Site::start();
     shell.add_repository("repo");
