@@ -4,6 +4,7 @@
 //! - `create`: creates and clones volumes.
 //! - `grow`: makes growing by `+SIZE` safe to retry.
 //! - `limits`: parses `--iops` and `--bandwidth`.
+//! - `manifest`: prints a PersistentVolume and its claim.
 //! - `naming`: renames volumes, and undeletes them.
 //! - `offline`: lists the volumes in a data directory.
 //! - `copy`: makes a clone that shares no data.
@@ -19,6 +20,7 @@ mod copy;
 mod create;
 mod grow;
 mod limits;
+mod manifest;
 mod naming;
 mod offline;
 mod promote;
@@ -144,6 +146,9 @@ enum Command {
     /// Restore a volume from a repository of the cluster.
     #[command(after_help = restore::HELP)]
     Restore(restore::Args),
+    /// Print a PersistentVolume and a claim, with which pods in Kubernetes use a volume.
+    #[command(after_help = manifest::HELP)]
+    Manifest(manifest::Args),
     /// Turn a standby into an ordinary volume. On a terminal, nbdctl asks for confirmation.
     #[command(after_help = promote::HELP)]
     Promote {
@@ -349,6 +354,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Clones(command) => clones::run(context, command),
         Command::Rules(command) => rules::run(context, command),
         Command::Naming(command) => naming::run(context, command),
+        Command::Manifest(args) => manifest::run(context, &args),
         Command::Restore(args) => restore::run(context, args),
         Command::Promote { name, as_is, yes } => {
             api_flags.refuse_overrides(&[])?;

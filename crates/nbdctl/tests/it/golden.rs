@@ -138,6 +138,7 @@ fn help_has_examples() {
         "job",
         "job add",
         "volume restore",
+        "volume manifest",
         "repo check",
         "repo prune",
         "repo forget",

@@ -3,6 +3,7 @@
 mod classes;
 mod driver;
 mod faults;
+mod manifests;
 mod refusals;
 mod snapshots;
 mod undelete;
