@@ -303,7 +303,8 @@ fn lost(server: &Server, changes: bool, cause: ureq::Error) -> Error {
     Error::Transport(Box::new(TransportError { server: server.clone(), changes, cause }))
 }
 
-fn new_agent(tls: Tls) -> Agent {
+/// An HTTP client that sends its requests only to the server in their URL.
+pub fn new_agent(tls: Tls) -> Agent {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         // A redirect could leak the token to another server.

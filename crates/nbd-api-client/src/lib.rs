@@ -29,7 +29,7 @@ mod tests;
 mod token;
 mod url;
 
-pub use client::{ApiResponse, Client, RESPONSE_TIMEOUT};
+pub use client::{ApiResponse, Client, RESPONSE_TIMEOUT, new_agent};
 pub use enrolment::{EnrolError, enrol};
 pub use error::{Error, ErrorResponse, TransportError, Unreadable, invalid_fields};
 pub use flags::{Flags, SERVER_ENV, TLS_ENV, TOKEN_ENV};

@@ -1,4 +1,4 @@
-//! Clients that join a cluster, and know only the hash of its CA.
+//! Clients without a TLS directory, such as those that know only the hash of their cluster's CA.
 
 use std::sync::Arc;
 
@@ -27,10 +27,20 @@ impl Tls {
     /// A client that accepts only the control APIs of `cas`. The system's CAs do not count.
     #[must_use]
     pub fn pinned(cas: Vec<Certificate>) -> Self {
+        Self::with_cas(cas, Servers::ControlApis)
+    }
+
+    /// Like [`system`](Self::system), for a server of another product whose CA is among `cas`.
+    #[must_use]
+    pub fn trusting(cas: Vec<Certificate>) -> Self {
+        Self::with_cas(cas, Servers::Named)
+    }
+
+    fn with_cas(cas: Vec<Certificate>, servers: Servers) -> Self {
         let mut authorities = verify::no_authorities();
         Arc::make_mut(&mut authorities.roots)
             .add_parsable_certificates(cas.iter().map(|ca| ca.der.as_slice().into()));
         authorities.certificates = cas;
-        Self::without_directory(authorities, Servers::ControlApis)
+        Self::without_directory(authorities, servers)
     }
 }

@@ -57,6 +57,9 @@ pub(crate) enum Service {
     /// The volume plugin for Docker.
     #[value(name = Self::Docker.name())]
     Docker,
+    /// The service that replaces pods and updates nodes in Kubernetes.
+    #[value(name = Self::Kube.name())]
+    Kube,
 }
 
 impl Service {
@@ -77,6 +80,7 @@ impl Service {
             Self::Attach => "nbd-attach",
             Self::Csi => "nbd-csi",
             Self::Docker => "nbd-docker",
+            Self::Kube => "nbd-kube",
         }
     }
 
@@ -89,6 +93,7 @@ impl Service {
             Self::Attach => nbd_attach::Args::command(),
             Self::Csi => nbd_csi::Args::command(),
             Self::Docker => nbd_docker::Args::command(),
+            Self::Kube => nbd_kube::Args::command(),
         };
         command.long_version(crate::LONG_VERSION)
     }
@@ -102,6 +107,7 @@ impl Service {
             Self::Attach => self.parse_and_run(words, nbd_attach::program::run),
             Self::Csi => self.parse_and_run(words, nbd_csi::program::run),
             Self::Docker => self.parse_and_run(words, nbd_docker::program::run),
+            Self::Kube => self.parse_and_run(words, nbd_kube::program::run),
         }
     }
 
