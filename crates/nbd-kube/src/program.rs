@@ -17,6 +17,10 @@ use tokio::net::TcpListener;
 use tracing::{info, warn};
 
 use crate::api::Api;
+use crate::claims::Claims;
+use crate::failover::Failover;
+use crate::installation::Installation;
+use crate::updates::Updates;
 
 /// Looks after Cinderblock in Kubernetes: replaces pods, updates nodes and keeps Secrets.
 ///
@@ -59,6 +63,33 @@ pub struct Args {
     /// A TLS directory for the control API. Its files may appear or change later.
     #[arg(long, env = "NBDCTL_TLS", value_name = "DIR")]
     tls: Option<PathBuf>,
+
+    /// Write events on pods whose machine is lost, or whose volume has failed or is in use.
+    #[arg(long, env = "NBD_KUBE_WATCH_CLAIMS")]
+    watch_claims: bool,
+
+    /// Also fence the volumes of lost machines, and delete pods so that they are replaced.
+    #[arg(long, env = "NBD_KUBE_DELETE_PODS", requires = "watch_claims")]
+    delete_pods: bool,
+
+    /// Evict the outdated pods of nodes, one at a time.
+    #[arg(long, env = "NBD_KUBE_UPDATE_NODES")]
+    update_nodes: bool,
+
+    /// A machine is lost once it has not been ready for this long.
+    #[arg(long, env = "NBD_KUBE_LOST_AFTER", default_value = "45s")]
+    #[arg(value_name = "TIME", value_parser = period)]
+    lost_after: Duration,
+
+    /// The name of the CSI driver whose claims are watched.
+    #[arg(long, env = "NBD_KUBE_DRIVER_NAME", default_value = "cinderblock.csi")]
+    #[arg(value_name = "NAME", value_parser = object_name)]
+    driver_name: String,
+
+    /// The HTTP port of the CSI driver on each machine.
+    #[arg(long, env = "NBD_KUBE_DRIVER_PORT", default_value = "9819", value_name = "PORT")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    driver_port: u16,
 
     /// The pause between two rounds of a duty.
     #[arg(long, env = "NBD_KUBE_INTERVAL", default_value = "5s")]
@@ -104,7 +135,26 @@ async fn serve(args: Args, metrics: PrometheusHandle) -> Result<(), Failure> {
 }
 
 fn duties(args: &Args, api: &Api) -> anyhow::Result<Vec<Duty>> {
+    let site = Installation {
+        api: api.clone(),
+        namespace: args.namespace.clone(),
+        driver_name: args.driver_name.clone(),
+        server: args.server.clone(),
+        token_secret: args.token_secret.clone(),
+        tls: args.tls.clone(),
+        deletes_pods: args.delete_pods,
+    };
     let mut duties = Vec::new();
+    if args.watch_claims {
+        let mut failover = Failover::new(site.clone(), args.lost_after);
+        duties.push(Duty::new("machines", move || failover.round()));
+        let mut claims = Claims::new(site.clone(), args.driver_port);
+        duties.push(Duty::new("claims", move || claims.round()));
+    }
+    if args.update_nodes {
+        let mut updates = Updates::new(site.clone());
+        duties.push(Duty::new("updates", move || updates.round()));
+    }
     Ok(duties)
 }
 
