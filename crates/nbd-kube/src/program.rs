@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::builder::NonEmptyStringValueParser;
 use metrics::gauge;
-use nbd_api_client::Server;
+use nbd_api_client::{Server, requests};
 use nbd_service::http::serve_http;
 use nbd_service::shutdown::{Shutdown, StopSignals};
 use nbd_service::telemetry::PrometheusHandle;
@@ -21,6 +21,7 @@ use crate::claims::Claims;
 use crate::failover::Failover;
 use crate::installation::Installation;
 use crate::updates::Updates;
+use crate::{network_policy, secrets};
 
 /// Looks after Cinderblock in Kubernetes: replaces pods, updates nodes and keeps Secrets.
 ///
@@ -91,6 +92,13 @@ pub struct Args {
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     driver_port: u16,
 
+    #[command(flatten)]
+    secrets: secrets::Args,
+
+    /// Keep a NetworkPolicy that admits the machines to the load balancers.
+    #[arg(long, env = "NBD_KUBE_NETWORK_POLICY")]
+    network_policy: bool,
+
     /// The pause between two rounds of a duty.
     #[arg(long, env = "NBD_KUBE_INTERVAL", default_value = "5s")]
     #[arg(value_name = "TIME", value_parser = period)]
@@ -118,7 +126,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
 async fn serve(args: Args, metrics: PrometheusHandle) -> Result<(), Failure> {
     let mut signals = StopSignals::install().context("watch for signals")?;
     let api = Api::open(&args.kubernetes_host, args.kubernetes_port, &args.service_account_dir);
-    let duties = api.and_then(|api| duties(&args, &api)).map_err(Failure::usage)?;
+    let duties = duties(&args, api.map_err(Failure::usage)?);
     let Args { http, interval, .. } = args;
     let listener = TcpListener::bind(http).await.with_context(|| format!("listen at {http}"))?;
     for duty in duties {
@@ -134,9 +142,9 @@ async fn serve(args: Args, metrics: PrometheusHandle) -> Result<(), Failure> {
     Ok(())
 }
 
-fn duties(args: &Args, api: &Api) -> anyhow::Result<Vec<Duty>> {
+fn duties(args: &Args, api: Api) -> Vec<Duty> {
     let site = Installation {
-        api: api.clone(),
+        api,
         namespace: args.namespace.clone(),
         driver_name: args.driver_name.clone(),
         server: args.server.clone(),
@@ -155,7 +163,26 @@ fn duties(args: &Args, api: &Api) -> anyhow::Result<Vec<Duty>> {
         let mut updates = Updates::new(site.clone());
         duties.push(Duty::new("updates", move || updates.round()));
     }
-    Ok(duties)
+    if args.secrets.create_secrets {
+        let Installation { api, namespace, token_secret, .. } = site.clone();
+        let (flags, started_at) = (args.secrets.clone(), Instant::now());
+        duties.push(Duty::new("secrets", move || {
+            secrets::create_missing(&api, &namespace, &flags, &token_secret, started_at.elapsed())
+        }));
+    }
+    if args.secrets.issue_certificates {
+        let (site, flags) = (site.clone(), args.secrets.clone());
+        duties.push(Duty::new("certificates", move || {
+            // The control API cannot start before it has its first certificate.
+            let trust = || site.control().ok()?.ask(&requests::addresses()).ok()?.trust;
+            secrets::keep_certificates(&site.api, &site.namespace, &flags, trust)
+        }));
+    }
+    if args.network_policy {
+        let round = move || network_policy::keep(&site.api, &site.namespace);
+        duties.push(Duty::new("network_policy", round));
+    }
+    duties
 }
 
 impl Duty {
