@@ -22,7 +22,7 @@ use crate::limits::{POLL_INTERVAL, SETTLE_TIME};
 use crate::loaded::Loaded;
 use crate::pinned::Servers;
 use crate::stream::Secured;
-use crate::{BoxFuture, Certificate, LoadError, Policy, Reason, verify};
+use crate::{BoxFuture, Certificate, LoadError, Policy, Reason, pem, verify};
 
 /// One TLS directory. Clones share the files in effect.
 #[derive(Clone)]
@@ -36,6 +36,8 @@ struct Shared {
     /// The streams whose peer has a certificate. Closed ones stay until the list is full.
     streams: Mutex<Vec<Weak<Secured>>>,
     renewal_error: Mutex<Option<String>>,
+    /// Revocation lists that the directory cannot store, in PEM format.
+    unstored_lists: Mutex<String>,
 }
 
 /// Reports that other files have taken effect.
@@ -104,6 +106,7 @@ impl Tls {
             problems: Mutex::default(),
             streams: Mutex::default(),
             renewal_error: Mutex::default(),
+            unstored_lists: Mutex::default(),
         }))
     }
 
@@ -128,6 +131,13 @@ impl Tls {
     #[must_use]
     pub fn ca_certificates(&self) -> Vec<Certificate> {
         self.loaded().authorities.certificates.clone()
+    }
+
+    /// Whether the CAs in effect are exactly those of `text`, which is in PEM format.
+    #[must_use]
+    pub fn has_only_cas(&self, text: &str) -> bool {
+        let blocks = pem::blocks(text).unwrap_or_default();
+        blocks.iter().filter_map(|block| Certificate::from_pem(block)).eq(self.ca_certificates())
     }
 
     /// Why peers with the same CAs refuse this side's certificate now.
@@ -184,6 +194,12 @@ impl Tls {
     /// Reads the directory now, and returns the files that cannot be used. This blocks.
     pub fn reload(&self) -> Vec<LoadError> {
         self.apply(&self.read())
+    }
+
+    /// Loads revocation lists in PEM format that the directory cannot store. This blocks.
+    pub fn load_revocations(&self, lists: String) {
+        *self.0.unstored_lists.lock() = lists;
+        self.reload();
     }
 
     /// Reloads changed files and updates the metrics, for ever. Run it once for each directory.
@@ -244,7 +260,9 @@ impl Tls {
     }
 
     fn read(&self) -> Files {
-        Files::read(&self.0.dir, self.loaded().owner)
+        let mut files = Files::read(&self.0.dir, self.loaded().owner);
+        files.add_revocations(&self.0.unstored_lists.lock());
+        files
     }
 
     fn apply(&self, files: &Files) -> Vec<LoadError> {

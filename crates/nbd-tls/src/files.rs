@@ -133,6 +133,15 @@ impl Files {
         credentials(&self.http_cert, &self.http_key).map(Some)
     }
 
+    /// Treats `lists` as a part of `ca-crl.pem`. An unreadable file stays an error.
+    pub(crate) fn add_revocations(&mut self, lists: &str) {
+        if let Ok(text) = &mut self.crl.text
+            && !lists.is_empty()
+        {
+            text.get_or_insert_default().extend(["\n", lists]);
+        }
+    }
+
     /// The lists are as trustworthy as `ca-cert.pem` beside them, so signatures are not checked.
     /// Also returns the highest number of a list, which a CA raises with each change.
     pub(crate) fn revoked(&self) -> Result<(HashSet<CertificateId>, u64), LoadError> {

@@ -1,7 +1,9 @@
 //! Writes the CAs and revocations of each map into the TLS directory of the process.
 //!
-//! They then also hold at the next start, before any node answers.
+//! They then also hold at the next start, before any node answers. With a read-only mount, such as
+//! a Secret, the process keeps the revocations in memory.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use nbd_api::enrolment::Trust;
@@ -29,8 +31,16 @@ impl MapFollower {
             let (tls, ca_certificates) = (tls.clone(), access.ca_certificates.clone());
             let trust =
                 Trust { ca_certificates, revocation_lists: access.revocation_lists.clone() };
-            let install = move || {
-                nbd_ca::install_trust(tls.dir(), &trust).map(|is_new| is_new.then(|| tls.reload()))
+            let install = move || match nbd_ca::install_trust(tls.dir(), &trust) {
+                // A list's number also confirms the CAs, so a change of the CA needs the files.
+                Err(nbd_ca::Error::Io { cause, .. })
+                    if cause.kind() == ErrorKind::ReadOnlyFilesystem
+                        && tls.has_only_cas(&trust.ca_certificates) =>
+                {
+                    tls.load_revocations(trust.revocation_lists);
+                    Ok(None)
+                }
+                result => result.map(|is_new| is_new.then(|| tls.reload())),
             };
             let error = run_blocking(install).await.err().map(|error| error.to_string());
             if error.is_some() && error != logged {
