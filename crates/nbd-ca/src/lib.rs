@@ -17,6 +17,7 @@
 //!
 //! A cluster can hold the record in its map. The record is then *shared*: control APIs change it as
 //! an [`AccessRecord`], and `state.toml` is a copy. [`Applicant`] is the side of one who joins.
+//! In Kubernetes, a [`Bundle`] takes the place of the directory.
 
 mod addresses;
 mod applicant;
@@ -51,6 +52,6 @@ pub use self::names::{canonical_host, check_cluster};
 pub use self::policy::Policy;
 pub use self::renewal::RenewalRequest;
 pub use self::role::Role;
-pub use self::shared::{AccessRecord, ROOT, check_machine};
+pub use self::shared::{AccessRecord, Bundle, ROOT, check_machine};
 pub use self::trust::install_trust;
 pub use self::validity::Validity;

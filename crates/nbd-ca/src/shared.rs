@@ -9,7 +9,9 @@
 //! - `tokens`, `certificates`: bearer tokens; renewal and revocation.
 //! - `rotation`: the change of the CA.
 //! - `copy`, `merge`: the copy on each machine, and what the cluster takes from it.
+//! - `bundle`: the copy in a Secret of Kubernetes.
 
+mod bundle;
 mod certificates;
 mod copy;
 mod enrolment;
@@ -24,6 +26,7 @@ mod tokens;
 use nbd_api::enrolment::Trust;
 use serde::{Deserialize, Serialize};
 
+pub use self::bundle::Bundle;
 use self::invitations::Invited;
 pub(crate) use self::machines::{MACHINE_ROLES, check_unreserved, machine_directory};
 pub use self::machines::{ROOT, check_machine};
@@ -58,6 +61,9 @@ pub(crate) struct Shared {
     adopted_api: Vec<String>,
     /// The data directories of the removed nodes whose certificates are dealt with.
     removals: Vec<String>,
+    /// Whether the certificates of all processes come from a [`Bundle`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_bundle: bool,
     tokens: Vec<Token>,
     invitations: Vec<Invited>,
 }

@@ -49,8 +49,13 @@ impl Signer {
 
     pub(crate) fn load(ca_dir: &Path, ca: &Ca) -> Result<Self, Error> {
         let path = key_path(ca_dir, ca);
-        let damaged = |reason: &str| Error::Damaged { path: path.clone(), reason: reason.into() };
-        let key = KeyPair::from_pem(&files::read(&path)?);
+        Self::parse(&files::read(&path)?, &path, ca)
+    }
+
+    /// `path` names the source of the key in errors.
+    pub(crate) fn parse(pem: &str, path: &Path, ca: &Ca) -> Result<Self, Error> {
+        let damaged = |reason: &str| Error::Damaged { path: path.into(), reason: reason.into() };
+        let key = KeyPair::from_pem(pem);
         let key = key.map_err(|_| damaged("it contains no private key"))?;
         if !certifies(&ca.certificate, &key) {
             return Err(damaged("the key does not match the CA's certificate"));
@@ -60,8 +65,11 @@ impl Signer {
     }
 
     pub(crate) fn save_key(&self, ca_dir: &Path) -> Result<(), Error> {
-        let key = self.issuer.key().serialize_pem();
-        files::replace(ca_dir, &[Content::secret(&key_name(&self.ca), &key)])
+        files::replace(ca_dir, &[Content::secret(&key_name(&self.ca), &self.key_pem())])
+    }
+
+    pub(crate) fn key_pem(&self) -> String {
+        self.issuer.key().serialize_pem()
     }
 
     /// Certifies `key` for `holder`, and notes the certificate there. Returns it in PEM format.

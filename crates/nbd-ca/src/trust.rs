@@ -32,17 +32,26 @@ pub fn install_trust(dir: &Path, trust: &Trust) -> Result<bool, Error> {
     let _lock = files::lock(dir)?;
     let read = |name| files::read(&dir.join(name)).unwrap_or_default();
     let present = Trust { ca_certificates: read(CA_CERT), revocation_lists: read(CA_CRL) };
-    let (old, new) = (lists(&present), lists(trust));
+    let next = updated(&present, trust, dir)?;
+    if next == present {
+        return Ok(false);
+    }
+    files::replace(dir, &trust_files(&next)).map(|()| true)
+}
+
+/// What replaces the files `present` in `dir`.
+pub(crate) fn updated(present: &Trust, trust: &Trust, dir: &Path) -> Result<Trust, Error> {
+    let (old, new) = (lists(present), lists(trust));
     let highest = |lists: &[List]| lists.iter().filter_map(|list| list.number).max();
     let keeps_revocations = !is_planted(Fault::RevocationForgotten);
     if keeps_revocations && highest(&new) < highest(&old) && new.iter().all(|it| it.is_in(&old)) {
-        return Ok(false);
+        return Ok(present.clone());
     }
     let is_builtin = |pem: &String| {
         nbd_tls::Certificate::from_pem(pem).is_some_and(|ca| ca.identity.name.starts_with(CA_NAME))
     };
     let [old_cas, new_cas] =
-        [&present, trust].map(|it| blocks(&it.ca_certificates).unwrap_or_default());
+        [present, trust].map(|it| blocks(&it.ca_certificates).unwrap_or_default());
     if !old_cas.is_empty() && !old_cas.iter().any(|ca| new_cas.contains(ca)) {
         return Err(Error::Refused(format!(
             "{} trusts no CA of the cluster: join again with `nbdctl invite --replace`",
@@ -59,10 +68,7 @@ pub fn install_trust(dir: &Path, trust: &Trust) -> Result<bool, Error> {
     next.ca_certificates.extend(old_cas.into_iter().filter(|ca| !is_builtin(ca)));
     let kept = old.into_iter().filter(|list| keeps_revocations && !list.is_in(&new));
     next.revocation_lists.extend(kept.map(|list| list.pem));
-    if next == present {
-        return Ok(false);
-    }
-    files::replace(dir, &trust_files(&next)).map(|()| true)
+    Ok(next)
 }
 
 /// The CAs come first, because a list's number confirms both files.

@@ -3,7 +3,7 @@
 use nbd_access::Project;
 use nbd_api::access::{Certificates, IssuedCertificate, TrustedCa};
 
-use super::AccessRecord;
+use super::{AccessRecord, bundle};
 use crate::limits::{SHARED_BYTES_MAX, SHARED_NEW_BYTES_MAX};
 use crate::record::{Holder, Issued};
 use crate::renewal::{find_renewable, parse_request};
@@ -46,6 +46,17 @@ impl AccessRecord {
         let needed = [Role::Control, Role::Admin].map(|role| (role, self.valid(role).count()));
         let (index, positions) = self.0.select(name_or_serial)?;
         let holder = &self.0.holders[index];
+        if self.is_from_bundle(holder)
+            && !holder.is_revoked()
+            && positions.end == holder.certificates.len()
+        {
+            return Err(Error::Refused(format!(
+                "pods need the newest certificate of {:?}: remove `{}` from the Secret \
+                 cinderblock-ca, wait 3 minutes, and revoke the old serial number",
+                holder.name,
+                bundle::key_file(&holder.name)
+            )));
+        }
         let mut serial = None;
         if holder.name == name_or_serial {
             self.revoke_name(name_or_serial);
@@ -58,7 +69,8 @@ impl AccessRecord {
             self.revoke_certificates(index, |it| Some(&it.serial) == serial.as_ref());
         }
         for (role, before) in needed {
-            if before > 0 && self.valid(role).count() == 0 {
+            // In Kubernetes, the token's Secret always manages the cluster.
+            if before > 0 && self.valid(role).count() == 0 && !self.has_bundle() {
                 return Err(Error::Refused(format!(
                     "no other certificate with the role {role} would remain, and nobody could \
                      manage the cluster: first add one with `nbdctl invite`"
@@ -76,6 +88,7 @@ impl AccessRecord {
     /// process watches its own lifetime, and only needs to hear of a rotation.
     pub fn check_renewal(&self, peer: &nbd_tls::Certificate) -> Result<bool, Error> {
         let (holder, issued) = self.recognize(peer)?;
+        self.check_renews_itself(holder)?;
         find_renewable(&self.0, &issued.serial)?;
         Ok(!holder.role.is_process() || issued.ca != self.0.signer)
     }
@@ -89,6 +102,7 @@ impl AccessRecord {
     ) -> Result<String, Error> {
         let request = parse_request(request)?;
         let (holder, issued) = self.recognize(peer)?;
+        self.check_renews_itself(holder)?;
         let is_client = !holder.role.is_process() && holder.machine().is_none();
         if is_client && issued.ca != self.0.signer_of(holder.role) {
             self.set_unconfirmed(peer, true);

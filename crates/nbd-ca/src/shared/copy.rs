@@ -70,6 +70,10 @@ impl Authority {
         if merged != *record {
             return Ok(false);
         }
+        // Only `nbd-kube` writes a bundle, and its mount is read-only.
+        if record.has_bundle() {
+            return Ok(true);
+        }
         for retired in copy.cas.iter().filter(|ca| !record.0.has_ca(&ca.id)) {
             // The key of a next CA may never have arrived.
             let _ = fs::remove_file(signer::key_path(&self.ca_dir(), retired));

@@ -75,6 +75,7 @@ impl AccessRecord {
         wish: &CreateInvitation,
         mut token: JoinToken,
     ) -> Result<NewInvitation, Error> {
+        self.check_invitable(wish)?;
         let project = wish.project.as_deref().map(|text| {
             text.parse().map_err(|_| invalid("project", text)("no project can have this name"))
         });

@@ -62,7 +62,9 @@ impl AccessRecord {
             || !own.certificates.iter().any(|it| find(copy, it).is_some());
         // What a machine has signed without knowing of a revocation must not revive the name.
         let has_missed = |it: &Issued| is_revoked(it) && !find(copy, it).is_some_and(is_revoked);
-        let is_void = is_namesake || own.certificates.iter().any(has_missed);
+        // The record of a bundle learns of no revocation, so only that of the whole name counts.
+        let may_renew = self.is_from_bundle(own) && !own.is_revoked();
+        let is_void = is_namesake || (!may_renew && own.certificates.iter().any(has_missed));
         let is_new = |it: &&Issued| find(own, it).is_none() && !is_forgotten(it);
         let new = Vec::from_iter(copy.certificates.iter().filter(is_new).cloned());
 

@@ -89,6 +89,13 @@ impl AccessRecord {
 
     /// Takes the next step. The last one revokes those that have not followed.
     pub fn rotate(&mut self, ca: &Authority) -> Result<(), Error> {
+        if self.has_bundle() {
+            return Err(Error::Refused(
+                "the CA of a chart with `tls: auto` cannot change: to leave it, copy the volumes \
+                 to a new installation"
+                    .to_owned(),
+            ));
+        }
         match self.rotation_step() {
             RotationStep::None => self.add_next(ca)?,
             // The machine that made the next CA has died with the only key, so start again.

@@ -36,6 +36,7 @@ async fn access(api: &Api) -> Option<AccessView> {
     Some(AccessView {
         revocation_number: record.revocation_number(),
         rotation: record.rotation_step(),
+        has_bundle: record.has_bundle(),
         machines: api.control_processes().await,
     })
 }

@@ -1,6 +1,7 @@
 //! TLS for clients, between processes and for the control API, and the cluster CA.
 
 mod balancer;
+mod bundle;
 mod ca;
 mod company_ca;
 mod foreign_files;

@@ -14,6 +14,8 @@ pub(super) const FOLLOW_MAP: &str = "it takes the list from the cluster within s
 pub(crate) struct AccessView {
     pub(crate) revocation_number: u64,
     pub(crate) rotation: RotationStep,
+    /// Whether `nbd-kube` renews the certificates of the processes.
+    pub(crate) has_bundle: bool,
     /// The machines that `init` or `join` has set up, with the answers of their control APIs.
     pub(crate) machines: Vec<(String, Result<ControlProcess, String>)>,
 }
@@ -87,7 +89,8 @@ mod tests {
         let answers = [Ok(process(3, true)), Ok(process(2, false)), silent(), silent()];
         let machines = overview.nodes.keys().cloned().zip(answers).collect();
         let rotation = RotationStep::Trust;
-        overview.access = Some(AccessView { revocation_number: 3, rotation, machines });
+        overview.access =
+            Some(AccessView { revocation_number: 3, rotation, has_bundle: false, machines });
         assert_eq!(
             messages(&overview),
             [
@@ -107,7 +110,8 @@ mod tests {
         overview.own_tls = Some(tls);
         assert_eq!(overview.warnings(), []);
         let (rotation, machines) = (RotationStep::None, Vec::new());
-        overview.access = Some(AccessView { revocation_number: 3, rotation, machines });
+        overview.access =
+            Some(AccessView { revocation_number: 3, rotation, has_bundle: false, machines });
         assert_eq!(overview.warnings()[0].advice, FOLLOW_MAP);
     }
 }

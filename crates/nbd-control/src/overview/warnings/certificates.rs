@@ -20,6 +20,7 @@ const MEND_RENEWAL: &str = "`renew` in policy.toml must name a control API that 
 const REPLACE: &str = "get a new certificate from its issuer, and replace the file";
 const RENEW_LOCALLY: &str = "run `nbdctl ca renew` on its machine; the log of the process says \
                              why it has not renewed by itself";
+const START_KUBE: &str = "the Deployment nbd-kube renews it: start that, or check its log";
 const ROTATE: &str = "replace the CA with `nbdctl ca rotate`";
 const START_CONTROL: &str = "the control API of the same machine signs: start it, or check its log";
 
@@ -54,6 +55,7 @@ fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
         for certificate in &expiring {
             let message = describe(certificate, &who, now_ms);
             let advice = match (certificate.file.as_str(), certificate.ca) {
+                (SERVER_CERT, false) if access.is_some_and(|it| it.has_bundle) => START_KUBE,
                 (SERVER_CERT, false) => renew,
                 (CA_CERT, _) => change_ca,
                 _ => REPLACE,
