@@ -98,7 +98,7 @@ pub use tls::{PlainClient, PlainConnections, ProcessKind, TlsProcess, TlsSetting
 pub use upgrade::{ShardLevel, Upgrade, UpgradeBlocker};
 pub use volume::{
     CreateVolume, DeletedVolume, Fenced, Labels, ListedVolume, RenameVolume, ResizeVolume,
-    TraceVolume, Traced, UndeleteVolume, UpdateVolume, Volume, VolumeDetails,
+    TraceVolume, Traced, UndeleteVolume, UpdateVolume, Volume, VolumeDetails, Writer, Writers,
 };
 
 /// The path prefix of all resources in this API version.

@@ -257,6 +257,28 @@ pub struct Traced {
     pub search: Option<String>,
 }
 
+/// The single writers of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Writers {
+    /// Each writer that writes, waits or could resume, in the order of the queue.
+    pub writers: Vec<Writer>,
+}
+
+/// A single writer of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Writer {
+    /// The writer ID: 32 hexadecimal digits. Null if the writer has none.
+    pub id: Option<String>,
+    /// Whether it has only read so far. Its first write ends all writers before it.
+    pub waiting: bool,
+    /// Whether an incoming writer may follow it.
+    pub migratable: bool,
+    /// Whether it keeps other writers out. False after a clean disconnect.
+    pub held: bool,
+    /// Whether it is held, and its machine has not answered for the writer timeout.
+    pub silent: bool,
+}
+
 /// The response to a fence.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Fenced {

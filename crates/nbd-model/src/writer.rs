@@ -1,9 +1,12 @@
 //! Who may write to a volume: readers, shared writers, and the single writer with its right.
 
+mod export;
+
 use std::fmt;
 use std::num::NonZeroU128;
 use std::str::FromStr;
 
+pub use self::export::{NO_FOLLOWERS, Place, SINGLE_WRITER_START, TAKEN_OVER, WriterMode};
 use crate::ids::SessionId;
 
 /// The number of hexadecimal digits in the text of a writer ID.
