@@ -64,6 +64,8 @@
 //! | 41 BeginFill | seq = branch | yes | offset = now in ms | see `fill` |
 //! | 42 NewFilledVolume | 0 | 0 | length = size | see `fill` |
 //! | 43 EndFill (flag 2: FORCE) | 0 | yes | now in ms, the snapshot or 0 | see `fill` |
+//! | 44 QueueWriter | session, seq = 1 if incoming | yes | owner: node, incarnation | as 20 |
+//! | 45 TakeOver, 46 DropWriter | session | yes | 0 | |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
@@ -117,7 +119,8 @@ pub use self::split::{SplitOrder, encode_finish_split};
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
 pub use self::volume_limits::{encode_limit_volume, encode_limit_volume_as};
 pub use self::writer::{
-    WriterClaim, encode_fence, encode_hold_right, encode_open_reader, encode_open_writer,
+    WriterClaim, encode_drop_writer, encode_fence, encode_hold_right, encode_open_reader,
+    encode_open_writer, encode_queue_writer, encode_take_over,
 };
 use crate::checksum::crc32c;
 use crate::ids::{Epoch, Owner, ReplicaId, SessionId, VolumeId};

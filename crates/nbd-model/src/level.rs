@@ -33,8 +33,8 @@ impl FormatLevel {
     /// snapshot 7, and the commands 34 to 40.
     pub const GROWTH: Self = Self(6);
 
-    /// Adds the wanted copies and the recovery numbers of shards to the map, and the fills of
-    /// volumes: `meta.redb` 9, shard snapshot 8, and the commands from 41 on.
+    /// Adds the wanted copies and the recovery numbers of shards to the map, the fills of
+    /// volumes, and queues of writers: `meta.redb` 9, shard snapshot 8, and commands from 41 on.
     pub const HEALING: Self = Self(7);
 
     /// The highest level that this release supports.

@@ -63,11 +63,12 @@ pub use command::{
     Command, CommandError, CommandHeader, CommandKind, DecodedCommand, EntryDefect, Mutation,
     MutationKind, NewVolume, VolumeResize, VolumeUpdate, WriteBuilder, WriterClaim, decode_all,
     encode_add_counter, encode_bar_node, encode_close_session, encode_cordon_node,
-    encode_create_volume, encode_delete_volume, encode_end_sessions, encode_fence,
-    encode_hold_right, encode_new_volume, encode_open_reader, encode_open_session,
-    encode_open_writer, encode_register_replica, encode_resize_volume, encode_set_cluster_id,
-    encode_set_format_level, encode_set_replacement, encode_trim, encode_update_volume,
-    encode_write, encode_write_zeroes, is_intact, verify_entry, write_command_prefix_len,
+    encode_create_volume, encode_delete_volume, encode_drop_writer, encode_end_sessions,
+    encode_fence, encode_hold_right, encode_new_volume, encode_open_reader, encode_open_session,
+    encode_open_writer, encode_queue_writer, encode_register_replica, encode_resize_volume,
+    encode_set_cluster_id, encode_set_format_level, encode_set_replacement, encode_take_over,
+    encode_trim, encode_update_volume, encode_write, encode_write_zeroes, is_intact, verify_entry,
+    write_command_prefix_len,
 };
 pub use command::{
     FlattenStep, NewClone, Rollback, encode_clone_volume, encode_copy_inherited,
@@ -101,4 +102,4 @@ pub use snapshot::{SnapshotInfo, is_new_volume_name, is_snapshot_name};
 pub use snapshot_name::SnapshotName;
 pub use timeline::Timeline;
 pub use volume_limits::{InvalidLimit, LimitSetter, LimitsChange, VolumeLimits};
-pub use writer::{Access, InvalidWriterId, WriteRight, WriterId};
+pub use writer::{Access, InvalidWriterId, WriteRight, WriterId, WriterMode, WriterQueue};

@@ -10,7 +10,7 @@ use crate::redirect::NameHolder;
 use crate::schedule::Schedule;
 use crate::snapshot::SnapshotInfo;
 use crate::volume_limits::VolumeLimits;
-use crate::writer::{Access, WriteRight, WriterId};
+use crate::writer::{Access, WriteRight, WriterId, WriterQueue};
 
 /// Labels of a volume: names and values, see [`crate::labels`].
 pub type Labels = BTreeMap<String, String>;
@@ -39,6 +39,8 @@ pub struct VolumeInfo {
     pub fingerprint: u64,
     /// The last single writer.
     pub right: WriteRight,
+    /// The writers that wait behind it.
+    pub queue: WriterQueue,
     /// When the leader takes and deletes automatic snapshots.
     pub schedule: Schedule,
     /// How fast the clients may be. A rollback keeps the limits, and a clone begins without any.
@@ -97,6 +99,7 @@ impl VolumeInfo {
             key: 0,
             fingerprint: 0,
             right: WriteRight::NONE,
+            queue: WriterQueue::default(),
             schedule: Schedule::NONE,
             limits: VolumeLimits::NONE,
             ceilings: VolumeLimits::NONE,
@@ -112,6 +115,17 @@ impl VolumeInfo {
             fill: None,
             last_filler: None,
         }
+    }
+
+    /// The entries of the holder and of the waiting writers. The holder's may be vacant.
+    pub fn writers(&self) -> impl DoubleEndedIterator<Item = WriteRight> {
+        self.queue.entries(self.right)
+    }
+
+    /// Keeps all single writers from resuming. The caller ends their sessions.
+    pub fn forget_writers(&mut self) {
+        (self.right, self.queue.is_migratable) = (WriteRight::NONE, false);
+        self.queue.waiting.clear();
     }
 
     /// Whether the volume is only kept for an undelete.
@@ -207,7 +221,8 @@ pub enum Outcome {
     },
     /// The session is open with the requested epoch.
     SessionOpened,
-    /// The session is open, and has ended the session of the volume's last single writer.
+    /// The session is open, and has ended the session of the volume's last single writer. A
+    /// take-over has this outcome once, even if no earlier writer had a session.
     SessionReplaced,
     /// The session was closed.
     SessionClosed,
@@ -271,7 +286,7 @@ pub enum Rejection {
     /// The volume does not have the size that the resize expects.
     #[error("the volume does not have the expected size")]
     SizeMismatch = 10,
-    /// A read-only session has sent a mutation, or a writer wants to attach to a snapshot.
+    /// A reader or a waiting writer has sent a mutation, or a writer wants to attach to a snapshot.
     #[error("the session is read-only")]
     ReadOnly = 11,
     /// A single writer cannot attach beside shared writers.

@@ -1,13 +1,16 @@
 //! Who may write to a volume: readers, shared writers, and the single writer with its right.
 
 mod export;
+mod queue;
 
 use std::fmt;
 use std::num::NonZeroU128;
 use std::str::FromStr;
 
 pub use self::export::{NO_FOLLOWERS, Place, SINGLE_WRITER_START, TAKEN_OVER, WriterMode};
+pub use self::queue::{WRITERS_MAX, WriterQueue};
 use crate::ids::SessionId;
+use crate::input::Input;
 
 /// The number of hexadecimal digits in the text of a writer ID.
 const DIGITS: usize = 32;
@@ -33,7 +36,7 @@ pub enum Access {
     Single(Option<WriterId>),
 }
 
-/// The record of a volume's last single writer.
+/// The record of a volume's last single writer, or of a writer that waits behind it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteRight {
     /// The last session that got the right. The session may have ended since.
@@ -47,6 +50,26 @@ pub struct WriteRight {
 impl WriteRight {
     /// The record of a volume that never had a single writer.
     pub const NONE: Self = Self { session: SessionId::NONE, writer: None, is_held: false };
+
+    const BYTES: usize = 33;
+
+    /// The stored form.
+    #[must_use]
+    pub fn to_bytes(self) -> Vec<u8> {
+        let mut out = self.session.0.to_le_bytes().to_vec();
+        out.extend(WriterId::bits(self.writer).to_le_bytes());
+        out.push(self.is_held.into());
+        out
+    }
+
+    /// Returns `None` if `bytes` are malformed.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let mut rest = Input(bytes);
+        let (session, writer) = (SessionId(rest.u128()?), WriterId::new(rest.u128()?));
+        let &[is_held @ (0 | 1)] = rest.0 else { return None };
+        Some(Self { session, writer, is_held: is_held == 1 })
+    }
 
     /// Names the last single writer in a message.
     #[must_use]

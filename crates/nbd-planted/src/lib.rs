@@ -376,6 +376,30 @@ faults! {
         /// A node deletes a replica without asking the shards that were split from it.
         LastCopyDeleted = "last-copy-deleted",
     }
+
+    /// The broken rules of the queue of writers, with their names. The store's tests find them.
+    OF_WRITER_QUEUE {
+        /// The log accepts the mutations of a waiting session.
+        WaitingWrites = "waiting-writes",
+        /// The writers before a new holder keep their entries, and can resume.
+        SourceResumes = "source-resumes",
+        /// An incoming writer may follow a holder that permits no followers.
+        TakesAnyWriter = "takes-any-writer",
+        /// An incoming writer replaces a holder that has no session.
+        IncomingEndsSource = "incoming-ends-source",
+        /// A take-over has an effect after its session has ended.
+        LateTakeOver = "late-take-over",
+        /// A waiting session reads under the lease, like a holder.
+        WaitingHasLease = "waiting-has-lease",
+        /// A fence ends only the holder.
+        FenceSparesQueue = "fence-spares-queue",
+    }
+
+    /// The faults of front ends with a waiting writer, with their names.
+    OF_WAITING_CONNECTIONS {
+        /// A flush takes the volume.
+        FlushTakesOver = "flush-takes-over",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

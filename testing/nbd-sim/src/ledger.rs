@@ -448,6 +448,9 @@ impl Model {
                 | CommandKind::BeginFill
                 | CommandKind::NewFilledVolume
                 | CommandKind::EndFill
+                | CommandKind::QueueWriter
+                | CommandKind::TakeOver
+                | CommandKind::DropWriter
                 | CommandKind::BarNode => {}
             }
         }

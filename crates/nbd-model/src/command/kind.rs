@@ -98,6 +98,12 @@ pub enum CommandKind {
     NewFilledVolume = 42,
     /// Opens a filled volume to clients. Needs [`FormatLevel::HEALING`].
     EndFill = 43,
+    /// Opens the session of a migratable or incoming writer. Needs [`FormatLevel::HEALING`].
+    QueueWriter = 44,
+    /// Makes a waiting writer the holder of its volume. Needs [`FormatLevel::HEALING`].
+    TakeOver = 45,
+    /// Ends one writer of a volume for good. Needs [`FormatLevel::HEALING`].
+    DropWriter = 46,
 }
 
 impl CommandKind {
@@ -146,6 +152,9 @@ impl CommandKind {
             41 => Self::BeginFill,
             42 => Self::NewFilledVolume,
             43 => Self::EndFill,
+            44 => Self::QueueWriter,
+            45 => Self::TakeOver,
+            46 => Self::DropWriter,
             _ => return None,
         })
     }
@@ -196,6 +205,7 @@ impl CommandKind {
                 | Self::ConfirmClone
                 | Self::DiscardClone
                 | Self::OpenWriter
+                | Self::QueueWriter
                 | Self::GuardedDelete
                 | Self::NameVolume
                 | Self::BeginFill

@@ -241,6 +241,27 @@ pub enum Command<'a> {
     },
     /// Opens a session as the only writer of its volume.
     OpenWriter(WriterClaim),
+    /// Opens the session of a writer that permits followers.
+    QueueWriter {
+        /// Has a writer ID, and does not resume.
+        claim: WriterClaim,
+        /// Whether the writer waits behind others instead of being refused.
+        is_incoming: bool,
+    },
+    /// Makes a waiting writer the holder, and ends all writers before it.
+    TakeOver {
+        /// The open session of the waiting writer.
+        session: SessionId,
+        /// The volume of the session.
+        volume: VolumeId,
+    },
+    /// Ends one writer for good. The others keep their places.
+    DropWriter {
+        /// The last session of the writer. Otherwise the command is rejected.
+        session: SessionId,
+        /// The volume of the session.
+        volume: VolumeId,
+    },
     /// Lets other writers replace a single writer, or refuses them again.
     HoldRight {
         /// The last session that got the right. Otherwise the command is rejected.
@@ -434,6 +455,13 @@ impl DecodedCommand {
             }
             CommandKind::OpenReader => Command::OpenReader { session, volume, owner: owner() },
             CommandKind::OpenWriter => Command::OpenWriter(decode_claim(&self.header, body)?),
+            CommandKind::QueueWriter => {
+                let claim = decode_claim(&self.header, body).filter(|it| it.writer.is_some())?;
+                let is_incoming = self.header.seq != 0;
+                Command::QueueWriter { claim: WriterClaim { resumes: false, ..claim }, is_incoming }
+            }
+            CommandKind::TakeOver => Command::TakeOver { session, volume },
+            CommandKind::DropWriter => Command::DropWriter { session, volume },
             CommandKind::HoldRight => Command::HoldRight { session, volume, is_held: length != 0 },
         })
     }

@@ -1,4 +1,4 @@
-//! The commands of format level 3, which decide who may write to a volume.
+//! The commands that decide who may write to a volume.
 //!
 //! `OpenReader` and `OpenWriter` create a session with the first epoch. Front ends then resume the
 //! session with `OpenSession`, like any other. The body of `OpenWriter`:
@@ -35,6 +35,7 @@ pub struct WriterClaim {
     pub resumes: bool,
     /// The last session that got the right, as the front end has seen it. The command ends this
     /// session. A delayed command names an older session, and is rejected.
+    /// With a queue, see [`crate::WriterQueue::replaced_by`].
     pub replaces: SessionId,
 }
 
@@ -56,10 +57,34 @@ pub fn encode_open_reader(session: SessionId, volume: VolumeId, owner: Owner) ->
 /// Opens a session as the only writer of its volume.
 #[must_use]
 pub fn encode_open_writer(claim: &WriterClaim) -> Bytes {
-    let WriterClaim { session, volume, owner, writer, resumes, replaces } = *claim;
-    let header = open_header(CommandKind::OpenWriter, session, volume, owner);
+    encode_claim(CommandKind::OpenWriter, claim, claim.resumes)
+}
+
+/// Opens the session of a migratable writer, or of an incoming one. `claim` needs a writer ID.
+#[must_use]
+pub fn encode_queue_writer(claim: &WriterClaim, is_incoming: bool) -> Bytes {
+    encode_claim(CommandKind::QueueWriter, claim, is_incoming)
+}
+
+/// Makes the waiting writer of `session` the holder. A repetition has no effect.
+#[must_use]
+pub fn encode_take_over(session: SessionId, volume: VolumeId) -> Bytes {
+    let header = metadata_header(CommandKind::TakeOver, 0);
+    encode_header_only(&CommandHeader { session, volume, ..header })
+}
+
+/// Ends the writer whose last session is `session`, and no other.
+#[must_use]
+pub fn encode_drop_writer(session: SessionId, volume: VolumeId) -> Bytes {
+    let header = metadata_header(CommandKind::DropWriter, 0);
+    encode_header_only(&CommandHeader { session, volume, ..header })
+}
+
+fn encode_claim(kind: CommandKind, claim: &WriterClaim, flag: bool) -> Bytes {
+    let WriterClaim { session, volume, owner, writer, replaces, .. } = *claim;
+    let header = open_header(kind, session, volume, owner);
     let body = [WriterId::bits(writer), replaces.0].map(u128::to_le_bytes);
-    encode_with_body(&CommandHeader { seq: resumes.into(), ..header }, body.as_flattened())
+    encode_with_body(&CommandHeader { seq: flag.into(), ..header }, body.as_flattened())
 }
 
 /// Lets other writers replace `session`, or refuses them again if `is_held`.
@@ -71,6 +96,7 @@ pub fn encode_hold_right(session: SessionId, volume: VolumeId, is_held: bool) ->
 
 /// The commands that end a volume's write right for good: the session ends, other writers may
 /// attach, and the writer cannot resume. They share one entry, so no client gets in between.
+/// All waiting writers end too.
 ///
 /// `session` is the last session that got the right. The right stays if a later session has got it.
 /// It also stays if the shard has no room for a session, so the caller must check the right again.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nbd_log::log::HardState;
-use nbd_model::{ClusterMap, Formation, LogIndex, Membership, ShardId, Term, WriteRight};
+use nbd_model::{ClusterMap, Formation, LogIndex, Membership, ShardId, Term, VolumeInfo};
 
 use super::error::data_error;
 use super::{CheckpointError, Checkpointer, FormError};
@@ -145,7 +145,7 @@ impl Checkpointer {
         contents.shards = vec![(shard, record)];
         // A client must not continue on data that may lack its acknowledged writes.
         contents.sessions.clear();
-        contents.volumes.iter_mut().for_each(|volume| volume.right = WriteRight::NONE);
+        contents.volumes.iter_mut().for_each(VolumeInfo::forget_writers);
         // The lost replicas are not removed one by one, because their nodes must be able to join
         // again without an operator.
         for (_, members) in &mut contents.members {

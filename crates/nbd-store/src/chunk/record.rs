@@ -32,6 +32,7 @@
 //! tag 10, if the volume is a standby or unfinished: | fill |
 //! tag 11, after the end of a fill: | its writer ID u128 |
 //! tag 12 has the ceilings of the limits, as tag 6
+//! tag 13, after a migratable writer: | queue |
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52
@@ -53,8 +54,8 @@ use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_model::outcome::shared_labels;
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
-    ChunkIndex, Fill, KnownRollback, LogIndex, ReplicaId, Schedule, SessionId, Term, VolumeId,
-    VolumeInfo, VolumeLimits, WriteRight, WriterId,
+    ChunkIndex, Fill, KnownRollback, LogIndex, ReplicaId, Schedule, Term, VolumeId, VolumeInfo,
+    VolumeLimits, WriteRight, WriterId, WriterQueue,
 };
 
 /// Bytes of a sealed value's checksum.
@@ -74,6 +75,7 @@ const TAG_KEPT: u8 = 9;
 const TAG_FILL: u8 = 10;
 const TAG_LAST_FILLER: u8 = 11;
 const TAG_CEILINGS: u8 = 12;
+const TAG_QUEUE: u8 = 13;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     let mut crc = Crc32c::new();
@@ -181,6 +183,9 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     if info.ceilings != VolumeLimits::NONE {
         put_field(&mut later, TAG_CEILINGS, &info.ceilings.to_bytes());
     }
+    if info.queue != WriterQueue::default() {
+        put_field(&mut later, TAG_QUEUE, &info.queue.to_bytes());
+    }
     if has_numbers
         || !labels.is_empty()
         || has_right
@@ -196,7 +201,7 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
         put_labels(&mut out, labels);
     }
     if has_right {
-        put_field(&mut out, TAG_RIGHT, &encode_right(info.right));
+        put_field(&mut out, TAG_RIGHT, &info.right.to_bytes());
     }
     if !info.schedule.is_none() {
         put_field(&mut out, TAG_SCHEDULE, &info.schedule.to_bytes());
@@ -308,20 +313,6 @@ fn decode_rollbacks(value: &[u8]) -> Option<Vec<KnownRollback>> {
     Some(rollbacks)
 }
 
-fn encode_right(right: WriteRight) -> Vec<u8> {
-    let mut out = right.session.0.to_le_bytes().to_vec();
-    out.extend(WriterId::bits(right.writer).to_le_bytes());
-    out.push(right.is_held.into());
-    out
-}
-
-fn decode_right(value: &[u8]) -> Option<WriteRight> {
-    let mut rest = Input(value);
-    let (session, writer) = (SessionId(rest.u128()?), WriterId::new(rest.u128()?));
-    let &[is_held @ (0 | 1)] = rest.0 else { return None };
-    Some(WriteRight { session, writer, is_held: is_held == 1 })
-}
-
 /// Returns `None` if `body` is malformed.
 pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
     let mut rest = Input(body);
@@ -339,7 +330,7 @@ pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
         info.labels = shared_labels(take_labels(&mut rest)?);
     }
     if let Some(right) = take_field(&mut rest, TAG_RIGHT) {
-        info.right = decode_right(right)?;
+        info.right = WriteRight::from_bytes(right)?;
     }
     if let Some(schedule) = take_field(&mut rest, TAG_SCHEDULE) {
         info.schedule = Schedule::from_bytes(schedule)?;
@@ -353,11 +344,16 @@ pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
     if let Some(ceilings) = take_field(&mut rest, TAG_CEILINGS) {
         info.ceilings = VolumeLimits::from_bytes(ceilings)?;
     }
+    if let Some(queue) = take_field(&mut rest, TAG_QUEUE) {
+        info.queue = WriterQueue::from_bytes(queue)?;
+    }
     rest.0.is_empty().then_some(info)
 }
 
 #[cfg(test)]
 mod tests {
+    use nbd_model::SessionId;
+
     use super::*;
     use crate::golden;
 

@@ -1,6 +1,7 @@
 //! Queries about what a session has attached: a volume on one of its branches, or a snapshot.
 
 use nbd_model::{Access, FormatLevel, SessionId, SnapshotName, VolumeId};
+use nbd_planted::{Fault, is_planted};
 
 use super::reader::ShardReader;
 
@@ -15,12 +16,15 @@ impl ShardReader {
     }
 
     /// Whether no other session can change what `session` reads for as long as it is open. That
-    /// holds for a single writer, and for a reader of a snapshot.
+    /// holds for a single writer that does not wait, and for a reader of a snapshot.
     #[must_use]
     pub fn is_exclusive(&self, session: SessionId) -> bool {
         let metadata = &self.shard.state.read().metadata;
         metadata.sessions.get(session).is_some_and(|open| {
-            matches!(open.access, Access::Single(_))
+            let waits =
+                metadata.volumes.get(open.volume).is_some_and(|it| it.queue.is_waiting(session))
+                    && !is_planted(Fault::WaitingHasLease);
+            (matches!(open.access, Access::Single(_)) && !waits)
                 || metadata.snapshots.get(open.volume).is_some()
         })
     }

@@ -14,7 +14,7 @@ use nbd_model::limits::{
 };
 use nbd_model::{
     ChunkIndex, FlattenStep, KnownRollback, LogIndex, Outcome, Rejection, Rollback, SessionId,
-    SnapshotInfo, VolumeId, VolumeInfo, WriteRight,
+    SnapshotInfo, VolumeId, VolumeInfo,
 };
 use nbd_planted::{Fault, is_planted};
 
@@ -81,7 +81,7 @@ impl ShardState {
                     .drain(..volume.rollbacks.len().saturating_sub(ROLLBACKS_KNOWN_MAX));
             }
             // The last writer has cached the old content, so it must not resume.
-            volume.right = WriteRight::NONE;
+            volume.forget_writers();
             // The content is whole again. This promotes a standby.
             volume.fill = None;
         });

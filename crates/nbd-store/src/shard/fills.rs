@@ -72,9 +72,9 @@ impl ShardState {
             self.metadata.sessions.remove(id);
         }
         let volume = self.metadata.volumes.change(old.id, |volume| {
-            if volume.right.writer != Some(fill.writer) {
-                volume.right = first_right(fill.writer);
-            }
+            let own = Some(volume.right).filter(|right| right.writer == Some(fill.writer));
+            volume.forget_writers();
+            volume.right = own.unwrap_or_else(|| first_right(fill.writer));
             volume.fill = Some(Arc::new(fill));
         });
         Ok(Outcome::FillChanged(Box::new(volume.expect("the volume was found above"))))
@@ -122,6 +122,10 @@ impl Metadata {
         let (new, writer) = (&begin.fill, Some(begin.fill.writer));
         if volume.branch != begin.branch || volume.last_filler == writer {
             return Err(Rejection::RightLost);
+        }
+        if volume.queue.waiting.iter().any(|entry| entry.writer == writer) {
+            // Its session would stay open beside the one that gets the right.
+            return Err(Rejection::Attached);
         }
         let has_right = volume.right.writer == writer;
         match &volume.fill {

@@ -21,9 +21,11 @@ impl ShardReader {
         let metadata = &self.shard.state.read().metadata;
         let nodes: BTreeSet<_> = metadata.sessions.iter().map(|(_, it)| it.owner.node).collect();
         let end = |node| encode_end_sessions(Owner { node, incarnation: u64::MAX });
-        let resumable = metadata.volumes.iter().filter(|volume| volume.right.writer.is_some());
+        let resumable =
+            metadata.volumes.iter().filter(|volume| volume.writers().any(|it| it.writer.is_some()));
         // Attached writers come first, in case the commands need several entries.
-        let (held, released): (Vec<_>, Vec<_>) = resumable.partition(|it| it.right.is_held);
+        let (held, released): (Vec<_>, Vec<_>) =
+            resumable.partition(|volume| volume.writers().any(|it| it.is_held));
         let fences = held
             .into_iter()
             .chain(released)

@@ -9,7 +9,6 @@ use nbd_model::command::{GuardedDelete, NameVolume, SeenVolume};
 use nbd_model::limits::{SNAPSHOTS_MAX, VOLUMES_MAX};
 use nbd_model::{
     CommandHeader, CommandKind, LogIndex, Outcome, Rejection, SessionId, VolumeId, VolumeInfo,
-    WriteRight,
 };
 use nbd_planted::{Fault, is_planted};
 
@@ -109,7 +108,8 @@ impl ShardState {
 /// Forgets what belongs to the volume's name: the key of its creation, and its last writer.
 fn leave_name(volume: &mut VolumeInfo) {
     (volume.key, volume.fingerprint) = (0, 0);
-    (volume.right, volume.wanted) = (WriteRight::NONE, None);
+    volume.wanted = None;
+    volume.forget_writers();
 }
 
 fn take_wanted_name(volume: &mut VolumeInfo) {

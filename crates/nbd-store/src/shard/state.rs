@@ -12,7 +12,7 @@ use nbd_model::outcome::shared_labels;
 use nbd_model::{
     Access, ByteRange, Command, CommandKind, Epoch, FormatLevel, Labels, LogIndex, Mutation,
     MutationKind, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, Timeline,
-    VolumeId, VolumeInfo, VolumeResize, decode_all,
+    VolumeId, VolumeInfo, VolumeResize, WriterMode, decode_all,
 };
 use nbd_planted::{Fault, is_planted};
 
@@ -197,7 +197,16 @@ impl ShardState {
             Command::OpenReader { session, volume, owner } => {
                 metadata.open_reader(session, volume, owner)
             }
-            Command::OpenWriter(claim) => metadata.open_writer(&claim),
+            Command::OpenWriter(claim) => {
+                let mode = if claim.resumes { WriterMode::Resume } else { WriterMode::Plain };
+                metadata.open_writer(&claim, mode)
+            }
+            Command::QueueWriter { claim, is_incoming } => {
+                let mode = if is_incoming { WriterMode::Incoming } else { WriterMode::Migratable };
+                metadata.open_writer(&claim, mode)
+            }
+            Command::TakeOver { session, volume } => metadata.take_over(session, volume),
+            Command::DropWriter { session, volume } => metadata.drop_writer(session, volume),
             Command::HoldRight { session, volume, is_held } => {
                 metadata.hold_right(session, volume, is_held)
             }
@@ -317,6 +326,12 @@ impl ShardState {
             _ if session.volume != mutation.volume => Err(Rejection::BadCommand),
             _ if session.access == Access::ReadOnly => Err(Rejection::ReadOnly),
             None => Err(Rejection::UnknownVolume),
+            Some(volume)
+                if volume.queue.is_waiting(mutation.session)
+                    && !is_planted(Fault::WaitingWrites) =>
+            {
+                Err(Rejection::ReadOnly)
+            }
             Some(volume) if mutation.range.end() > volume.size => Err(Rejection::PastEnd),
             Some(volume) => Ok((volume.branch, volume.size)),
         };

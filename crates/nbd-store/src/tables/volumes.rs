@@ -226,7 +226,7 @@ impl Volumes {
         }
         self.by_wanted.extend(info.wanted.clone().map(|(name, _)| (name, info.id)));
         self.by_key.extend((info.key != 0).then_some((info.key, info.id)));
-        self.held.extend(info.right.is_held.then_some(info.id));
+        self.held.extend(info.writers().any(|it| it.is_held).then_some(info.id));
         for project in projects_of(&info) {
             let amount = self.amount_of(project) + Amount::volume(info.size);
             self.projects.insert(project.to_owned(), amount);

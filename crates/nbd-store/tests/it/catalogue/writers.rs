@@ -1,6 +1,7 @@
 //! Readers, shared writers and single writers of one volume.
 
 mod fills;
+mod queue;
 
 use nbd_log::io::MemoryDisk;
 use nbd_model::Outcome::{Done, SessionOpened, SessionReplaced};
@@ -41,7 +42,8 @@ impl Shard {
     /// The claim of a front end that has looked up the right just now.
     fn claim(&self, session: u128, writer: u128) -> WriterClaim {
         let (session, writer) = (SessionId(session), WriterId::new(writer));
-        let (volume, replaces) = (self.volume, self.right().session);
+        let info = self.node.reader.volume(self.volume).unwrap();
+        let (volume, replaces) = (info.id, info.queue.replaced_by(info.right, writer));
         WriterClaim { session, volume, owner: OWNER, writer, resumes: false, replaces }
     }
 

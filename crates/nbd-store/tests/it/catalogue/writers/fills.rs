@@ -13,7 +13,7 @@ use crate::common::snapshots;
 
 const C: u128 = 0xc;
 
-fn fill(kind: FillKind, writer: u128) -> Fill {
+pub(super) fn fill(kind: FillKind, writer: u128) -> Fill {
     Fill { kind, writer: WriterId::new(writer).unwrap(), source: "s".into(), snapshot: None }
 }
 
@@ -23,7 +23,7 @@ fn assert_changed(outcome: &Outcome) {
 }
 
 impl Shard {
-    fn with_fills() -> Self {
+    pub(super) fn with_fills() -> Self {
         let mut shard = Self::new();
         while shard.node.reader.format_level() < FormatLevel::HEALING {
             assert_eq!(
@@ -41,7 +41,7 @@ impl Shard {
     }
 
     /// The command of a copy that has not seen any rollback.
-    fn begin(&mut self, fill: Fill, replaces: u128, keep_as: Option<&str>) -> Outcome {
+    pub(super) fn begin(&mut self, fill: Fill, replaces: u128, keep_as: Option<&str>) -> Outcome {
         let (volume, fill, replaces) = (self.volume, Arc::new(fill), WriterId::new(replaces));
         let begin = BeginFill { volume, branch: volume, fill, replaces, keep_as, now_ms: 1 };
         propose(&mut self.node, begin.encode().unwrap())
@@ -52,7 +52,7 @@ impl Shard {
         propose(&mut self.node, EndFill { volume, writer, force, back_to, now_ms: 2 }.encode())
     }
 
-    fn snapshot(&mut self, name: &str) -> Result<VolumeId, Outcome> {
+    pub(super) fn snapshot(&mut self, name: &str) -> Result<VolumeId, Outcome> {
         match propose(&mut self.node, snapshots::create(&[self.volume], name, None)) {
             Outcome::SnapshotsCreated(taken) => Ok(taken[0].id),
             other => Err(other),
