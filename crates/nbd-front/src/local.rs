@@ -9,7 +9,9 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nbd_model::{Epoch, FormatLevel, Outcome, SessionId, ShardId, VolumeId, VolumeInfo};
+use nbd_model::{
+    Epoch, FormatLevel, Outcome, SessionId, ShardId, VolumeId, VolumeInfo, WriteRight, WriterQueue,
+};
 use nbd_relay::{Caller, Credit};
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
@@ -77,8 +79,10 @@ pub struct SnapshotDescription {
 pub struct WriterState {
     /// The shard's format level.
     pub level: FormatLevel,
-    /// The session of the volume's last single writer, or [`SessionId::NONE`].
-    pub last_session: SessionId,
+    /// The volume's last single writer.
+    pub right: WriteRight,
+    /// The writers that wait behind it.
+    pub queue: WriterQueue,
     /// Names the single writer that holds the volume, if it is silent or has no connection.
     pub absent_holder: Option<String>,
     /// The volume's branch. `None` if there is no such volume, or the leader is too old to tell.

@@ -169,13 +169,38 @@ impl ShardClient {
         command: &Bytes,
         subject: Subject,
     ) -> Result<(Self, Outcome), GroupStopped> {
-        self.at_owner(|shard, leader| async move {
-            match shard.replica_at(&leader) {
-                Some(replica) => replica.run(command.clone(), subject).await,
-                None => wire::run(&shard, &leader, command.clone(), subject).await,
+        self.at_owner(|shard, leader| async move { shard.run_at(leader, command, subject).await })
+            .await
+    }
+
+    /// Like [`Self::run`], but asks `may_send` before each attempt. Gives `None` if it denies.
+    pub(crate) async fn run_while(
+        &self,
+        command: &Bytes,
+        may_send: impl Fn() -> bool,
+    ) -> Result<Option<Outcome>, GroupStopped> {
+        let answer = self.at_owner(|shard, leader| {
+            let is_allowed = may_send();
+            async move {
+                if !is_allowed {
+                    return Ok(None);
+                }
+                shard.run_at(leader, command, Subject::Named).await.map(Some)
             }
-        })
-        .await
+        });
+        Ok(answer.await?.1)
+    }
+
+    async fn run_at(
+        &self,
+        leader: LeaderAddress,
+        command: &Bytes,
+        subject: Subject,
+    ) -> Result<Outcome, RunError> {
+        match self.replica_at(&leader) {
+            Some(replica) => replica.run(command.clone(), subject).await,
+            None => wire::run(self, &leader, command.clone(), subject).await,
+        }
     }
 
     /// Looks up the current state of a volume by name, in the shard that owns `subject`. Also

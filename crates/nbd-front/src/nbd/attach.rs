@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use nbd_access::Principal;
-use nbd_model::{Access, SessionId};
+use nbd_model::{Access, SessionId, WriterId, WriterMode};
 use nbd_net::splice::Unsent;
 use nbd_proto::{
     ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, ResolvePurpose,
@@ -87,8 +87,8 @@ struct HandshakeState {
     session: Option<SessionClient>,
     /// In `splice` mode, the connection to a replica's NBD server.
     backend: Option<Backend>,
-    /// The volume that a single writer has asked about, and its last such session at that time.
-    described: Option<(String, SessionId)>,
+    /// The volume that a single writer has asked about, its ID, and the session to replace.
+    described: Option<(String, Option<WriterId>, SessionId)>,
 }
 
 impl HandshakeState {
@@ -327,11 +327,23 @@ async fn resolve(
     // Two connections could get different rounds of a standby.
     handshake.offer_multi_conn(!target.is_single() && !is_round);
     let id = found.as_ref().map(|export| export.id);
-    let last_session = open::last_session(&shard, &target, id).await?;
-    let described = opened.described.take().filter(|(volume, _)| volume == target.volume);
-    let replaces = described.map_or(last_session, |(_, session)| session);
+    let mut standing = open::standing(&shard, &target, id).await?;
+    if target.mode == WriterMode::Place {
+        if purpose != ResolvePurpose::Describe {
+            return Err(open::ONLY_DESCRIBED);
+        }
+        let description = standing.place.as_str().to_owned();
+        return Ok(ExportInfo { description, ..export_info(front, &target, found.as_ref())? });
+    }
+    if let Some((volume, writer, session)) = opened.described.take()
+        && volume == target.volume
+        && (writer == target.writer() || !standing.is_waiting)
+    {
+        standing.replaces = session;
+    }
     if purpose == ResolvePurpose::Describe {
-        opened.described = target.is_single().then(|| (target.volume.to_owned(), replaces));
+        let described = (target.volume.to_owned(), target.writer(), standing.replaces);
+        opened.described = target.is_single().then_some(described);
         return export_info(front, &target, found.as_ref());
     }
     if target.is_single() && !socket_end::ask_kernel(socket).is_ok_and(|end| end.is_empty()) {
@@ -355,7 +367,7 @@ async fn resolve(
         let agreement = handshake.agreement();
         opened.backend = Some(splice::attach(finder, shard, volume, &info, agreement).await?);
     } else {
-        let request = OpenRequest { shard, volume, target, client: &opened.client, replaces };
+        let request = OpenRequest { shard, volume, target, client: &opened.client, standing };
         match open::open(&request, &mut opened.session).await {
             Err(ExportRefusal::Unknown) if is_round => return Err(open::ROUND_CHANGED),
             opened => opened?,

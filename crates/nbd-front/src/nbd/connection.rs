@@ -39,6 +39,7 @@ mod slow_client;
 mod splits;
 #[cfg(test)]
 mod tests;
+mod waiting;
 mod write;
 mod writer_reports;
 
@@ -404,6 +405,7 @@ impl Connection {
             epoch: self.client.epoch(),
             next_seq: self.client.next_seq(),
             volume: self.client.volume(),
+            may_wait: self.client.may_wait,
             origin: self.client.shard().origin(),
             negotiated: self.negotiated.clone(),
             input: self.input.clone().freeze(),
@@ -626,6 +628,10 @@ impl Connection {
             }
             (Command::BlockStatus { offset, len, req_one }, Some(permit)) => {
                 self.begin_status(to, (offset, len), req_one, permit, trace);
+            }
+            (Command::Flush, _) if is_planted(Fault::FlushTakesOver) => {
+                Box::pin(self.take_over()).await?;
+                self.done(to, CommandKind::Flush, 0, since);
             }
             // Flush, cache and zero-length requests need no work: acknowledged writes are already
             // durable, and there is no cache to warm.

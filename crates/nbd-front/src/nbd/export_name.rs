@@ -7,19 +7,22 @@
 //! | `vol@single` | the only writer, until its connection ends |
 //! | `vol@single:ID` | the only writer, over all connections with this writer ID |
 //! | `vol@single:ID,resume` | the same, if no other writer has attached since |
+//! | `vol@single:ID,migratable` | like `vol@single:ID`, and incoming writers may follow |
+//! | `vol@single:ID,incoming` | reads behind such a writer, until its first mutation takes over |
+//! | `vol@single:ID,place` | none; the description tells where the writer stands |
 //!
 //! The last `@` begins the suffix. With any other suffix, the whole name is a volume's name. If no
 //! volume has that name, it may be the [`SnapshotName`](nbd_model::SnapshotName) of a snapshot.
 
-use nbd_model::{Access, InvalidWriterId, volume_name};
+use nbd_model::{Access, InvalidWriterId, WriterId, WriterMode, volume_name};
 
 /// A volume, and what a client wants to do with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Target<'a> {
     pub(super) volume: &'a str,
     pub(super) access: Access,
-    /// The client has cached data from an earlier connection, so it must still be the last writer.
-    pub(super) resumes: bool,
+    /// `Plain` unless the client has a writer ID.
+    pub(super) mode: WriterMode,
     /// The client wants the volume's branch in place of its description.
     pub(super) wants_branch: bool,
 }
@@ -30,7 +33,7 @@ impl<'a> Target<'a> {
         Self {
             volume: volume_name(export),
             access: Access::Shared,
-            resumes: false,
+            mode: WriterMode::Plain,
             wants_branch: false,
         }
     }
@@ -40,25 +43,32 @@ impl<'a> Target<'a> {
         let Some((volume, suffix)) = export.rsplit_once('@') else {
             return Ok(Self::plain(export));
         };
-        let (access, resumes) = match (suffix, suffix.strip_prefix("single:")) {
-            ("ro" | "ro,branch", _) => (Access::ReadOnly, false),
-            ("single", _) => (Access::Single(None), false),
-            ("single,resume", _) => return Err(InvalidWriterId),
+        let (access, mode) = match (suffix, suffix.strip_prefix("single:")) {
+            ("ro" | "ro,branch", _) => (Access::ReadOnly, WriterMode::Plain),
+            ("single", _) => (Access::Single(None), WriterMode::Plain),
+            (_, None) if WriterMode::split(suffix).0 == "single" => return Err(InvalidWriterId),
             (_, Some(rest)) => {
-                let resumed = rest.strip_suffix(",resume");
-                (Access::Single(Some(resumed.unwrap_or(rest).parse()?)), resumed.is_some())
+                let (id, mode) = WriterMode::split(rest);
+                (Access::Single(Some(id.parse()?)), mode)
             }
             (_, None) => return Ok(Self::plain(export)),
         };
         let wants_branch = suffix == "ro,branch";
-        Ok(Self { volume: volume_name(volume), access, resumes, wants_branch })
+        Ok(Self { volume: volume_name(volume), access, mode, wants_branch })
     }
 
-    /// Whether an attach may create the volume. A reader and a resuming writer expect data. A new
-    /// volume must not hide the suffix of another one.
+    /// Whether an attach may create the volume. A reader expects data, as does a writer that
+    /// resumes or migrates. A new volume must not hide the suffix of another one.
     pub(super) fn may_create(&self) -> bool {
         let has_suffix = Self::parse(self.volume) != Ok(Self::plain(self.volume));
-        self.access != Access::ReadOnly && !self.resumes && !has_suffix
+        self.access != Access::ReadOnly && self.mode == WriterMode::Plain && !has_suffix
+    }
+
+    pub(super) const fn writer(&self) -> Option<WriterId> {
+        match self.access {
+            Access::Single(writer) => writer,
+            Access::Shared | Access::ReadOnly => None,
+        }
     }
 
     pub(super) const fn is_single(&self) -> bool {
@@ -68,8 +78,6 @@ impl<'a> Target<'a> {
 
 #[cfg(test)]
 mod tests {
-    use nbd_model::WriterId;
-
     use super::*;
 
     const ID: &str = "000000000000000000000000000000ab";
@@ -91,9 +99,22 @@ mod tests {
             (&format!("vol@single:{ID},resume"), "vol", device, true, false),
         ] {
             let target = Target::parse(export).unwrap();
+            let mode = if resumes { WriterMode::Resume } else { WriterMode::Plain };
             let wants_branch = export.ends_with(",branch");
-            assert_eq!(target, Target { volume, access, resumes, wants_branch }, "{export}");
+            assert_eq!(target, Target { volume, access, mode, wants_branch }, "{export}");
             assert_eq!(target.may_create(), may_create, "{export}");
+        }
+    }
+
+    #[test]
+    fn the_suffixes_of_a_migration_need_an_id_and_create_no_volume() {
+        for mode in [WriterMode::Migratable, WriterMode::Incoming, WriterMode::Place] {
+            let export = mode.export("vol", ID.parse().unwrap());
+            let target = Target::parse(&export).unwrap();
+            assert_eq!((target.volume, target.mode, target.may_create()), ("vol", mode, false));
+            for bad in [format!("{export},resume"), format!("vol@single{}", mode.suffix())] {
+                assert_eq!(Target::parse(&bad), Err(InvalidWriterId), "{bad}");
+            }
         }
     }
 

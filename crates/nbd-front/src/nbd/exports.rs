@@ -7,7 +7,7 @@ use std::sync::Arc;
 use nbd_access::{Permission, Principal};
 use nbd_model::{
     Access, Fill, FormatLevel, InvalidWriterId, Labels, NewVolume, Outcome, Rejection,
-    SnapshotName, VolumeId, VolumeInfo, command,
+    SnapshotName, VolumeId, VolumeInfo, WriterMode, command,
 };
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal};
 use tokio::time::timeout;
@@ -49,7 +49,7 @@ const JUST_RECOVERED: ExportRefusal = ExportRefusal::Missing(
 
 const BAD_WRITER_ID: ExportRefusal = ExportRefusal::Invalid(
     "expected VOLUME@single:ID or VOLUME@single:ID,resume, where ID has 32 lower-case hexadecimal \
-     digits and is not 0",
+     digits and is not 0; migratable or incoming can replace resume",
 );
 
 const NO_SNAPSHOT: ExportRefusal = ExportRefusal::Missing(
@@ -165,7 +165,7 @@ pub(super) async fn target<'a>(
     let (plain, parsed) = (Target::plain(name.as_str()), Target::parse(name.as_str()));
     if parsed != Ok(plain) {
         let exact = look_up(front, who, plain.volume);
-        let exact = if parsed.is_ok_and(|target| target.resumes) {
+        let exact = if parsed.is_ok_and(|target| target.mode == WriterMode::Resume) {
             // The whole name may belong to another shard, whose outage must not stop a device. The
             // log admits only the volume's last writer, so a wrong guess does no harm.
             timeout(EXACT_NAME_MAX, exact).await.unwrap_or(Ok(Lookup::NotHosted))

@@ -11,9 +11,10 @@
 //!   client has received the answer, and has sent `NBD_OPT_GO` afterwards.
 //! - In any case, the front end checks after the look-up that the client has not closed the socket.
 
+use nbd_model::writer::{NO_FOLLOWERS, Place, SINGLE_WRITER_START, TAKEN_OVER};
 use nbd_model::{
-    Access, FormatLevel, Rejection, SessionId, VolumeId, WriterClaim, encode_open_reader,
-    encode_open_writer,
+    Access, FormatLevel, Rejection, SessionId, VolumeId, WriterClaim, WriterMode,
+    encode_open_reader, encode_open_writer, encode_queue_writer,
 };
 use nbd_proto::ExportRefusal;
 use tokio::time::{Instant, sleep};
@@ -23,10 +24,6 @@ use super::export_name::Target;
 use crate::limits::{REFUSAL_DELAY, REFUSAL_RETRY};
 use crate::route::GroupStopped;
 use crate::shard_client::{ClientInfo, SessionClient, SessionError, ShardClient};
-
-/// Starts each refusal that a single writer causes. Load balancers in `splice` mode recognise the
-/// refusal of a replica by it.
-pub(super) const SINGLE_WRITER_START: &str = "another client is the only writer of this volume: ";
 
 /// Never change this text, because earlier load balancers compare all of it.
 const SINGLE_WRITER: ExportRefusal = ExportRefusal::Forbidden(
@@ -66,6 +63,26 @@ const LEVEL_TOO_LOW: ExportRefusal = ExportRefusal::Unsupported(
     "@ro and @single need format level 3: upgrade all nodes, and run `nbdctl cluster upgrade`",
 );
 
+const NO_QUEUES: ExportRefusal = ExportRefusal::Unsupported(
+    "live migration needs format level 7: upgrade all nodes, and run `nbdctl cluster upgrade`",
+);
+
+const QUEUE_FULL: ExportRefusal = ExportRefusal::Platform(
+    "the volume has 8 writers, or its shard has too many sessions: detach a waiting writer",
+);
+
+pub(super) const ONLY_DESCRIBED: ExportRefusal =
+    ExportRefusal::Invalid("a name that ends with ,place cannot be attached: use NBD_OPT_INFO");
+
+/// What the leader knows of a client's writer ID.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Standing {
+    /// The session that the client's claim must name.
+    pub(super) replaces: SessionId,
+    pub(super) is_waiting: bool,
+    pub(super) place: Place,
+}
+
 /// What a client wants to open.
 #[derive(Debug)]
 pub(super) struct OpenRequest<'a> {
@@ -73,29 +90,36 @@ pub(super) struct OpenRequest<'a> {
     pub(super) volume: VolumeId,
     pub(super) target: Target<'a>,
     pub(super) client: &'a ClientInfo,
-    /// The result of [`last_session`].
-    pub(super) replaces: SessionId,
+    pub(super) standing: Standing,
 }
 
-/// Checks that the shard supports the target's access. Returns the last session of a single writer
+/// Checks that the shard supports the target's access. Looks the client up among the writers
 /// of `volume`. A shared writer needs neither, and asks nothing.
-pub(super) async fn last_session(
+pub(super) async fn standing(
     shard: &ShardClient,
     target: &Target<'_>,
     volume: Option<VolumeId>,
-) -> Result<SessionId, ExportRefusal> {
+) -> Result<Standing, ExportRefusal> {
     if target.access == Access::Shared {
-        return Ok(SessionId::NONE);
+        return Ok(Standing { replaces: SessionId::NONE, is_waiting: false, place: Place::None });
     }
+    let (level, too_low) = match target.mode {
+        WriterMode::Migratable | WriterMode::Incoming | WriterMode::Place => {
+            (FormatLevel::HEALING, NO_QUEUES)
+        }
+        WriterMode::Plain | WriterMode::Resume => (FormatLevel::WRITERS, LEVEL_TOO_LOW),
+    };
     let volume = volume.unwrap_or(VolumeId(0));
     let refuse_at = Instant::now() + REFUSAL_DELAY;
     loop {
         let state = shard.writer(volume).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
-        if state.level >= FormatLevel::WRITERS {
-            return Ok(state.last_session);
+        if state.level >= level {
+            let replaces = state.queue.replaced_by(state.right, target.writer());
+            let place = state.queue.place_of(state.right, target.writer());
+            return Ok(Standing { replaces, is_waiting: state.queue.is_waiting(replaces), place });
         }
         if Instant::now() >= refuse_at {
-            return Err(LEVEL_TOO_LOW);
+            return Err(too_low);
         }
         sleep(REFUSAL_RETRY).await;
     }
@@ -128,14 +152,22 @@ async fn try_open(
     request: &OpenRequest<'_>,
     slot: &mut Option<SessionClient>,
 ) -> Result<(), SessionError> {
-    let OpenRequest { shard, volume, target, client, replaces } = *request;
+    let OpenRequest { shard, volume, target, client, standing } = *request;
     let client = slot.insert(SessionClient::new(shard.clone(), volume, client.clone()));
-    let (session, owner, resumes) = (client.id(), shard.owner(), target.resumes);
+    let (session, owner, replaces) = (client.id(), shard.owner(), standing.replaces);
+    let (resumes, is_incoming) =
+        (target.mode == WriterMode::Resume, target.mode == WriterMode::Incoming);
+    client.may_wait = is_incoming || standing.is_waiting;
     let command = match target.access {
         Access::Shared => return client.open().await,
         Access::ReadOnly => encode_open_reader(session, volume, owner),
         Access::Single(writer) => {
-            encode_open_writer(&WriterClaim { session, volume, owner, writer, resumes, replaces })
+            let claim = WriterClaim { session, volume, owner, writer, resumes, replaces };
+            if is_incoming || target.mode == WriterMode::Migratable {
+                encode_queue_writer(&claim, is_incoming)
+            } else {
+                encode_open_writer(&claim)
+            }
         }
     };
     client.open_with(&command, target.is_single()).await
@@ -143,7 +175,10 @@ async fn try_open(
 
 async fn refusal(request: &OpenRequest<'_>, rejection: Rejection) -> ExportRefusal {
     let OpenRequest { shard, volume, target, .. } = *request;
+    let is_incoming = target.mode == WriterMode::Incoming;
     let refusal = match rejection {
+        Rejection::Attached if is_incoming => ExportRefusal::Forbidden(NO_FOLLOWERS),
+        Rejection::LimitReached if is_incoming => QUEUE_FULL,
         // No list of sessions shows a writer without a connection, and nobody can detach it.
         Rejection::Attached => match shard.writer(volume).await.map(|it| it.absent_holder) {
             Ok(Some(holder)) => ExportRefusal::Held(format!(
@@ -156,7 +191,10 @@ async fn refusal(request: &OpenRequest<'_>, rejection: Rejection) -> ExportRefus
         Rejection::Standby if target.access == Access::ReadOnly => NO_ROUND,
         Rejection::Standby => STANDBY,
         Rejection::Unfinished => UNFINISHED,
-        Rejection::RightLost => RIGHT_LOST,
+        Rejection::RightLost => match standing(shard, &target, Some(volume)).await {
+            Ok(Standing { place: Place::TakenOver, .. }) => ExportRefusal::Forbidden(TAKEN_OVER),
+            _ => RIGHT_LOST,
+        },
         Rejection::RightChanged | Rejection::UnknownSession => RIGHT_CHANGED,
         Rejection::UnknownVolume => ExportRefusal::Unknown,
         _ => {

@@ -97,7 +97,7 @@ impl Takeover {
         snapshot: &[u8],
         sockets: Vec<OwnedFd>,
     ) -> Result<PreparedConnection, OfferError> {
-        let SessionSnapshot { id, epoch, next_seq, volume, origin, negotiated, input } =
+        let SessionSnapshot { id, epoch, next_seq, volume, may_wait, origin, negotiated, input } =
             SessionSnapshot::decode(snapshot)?;
         let [socket] = exactly(sockets)?;
         if let Some(origin) = origin {
@@ -110,7 +110,8 @@ impl Takeover {
         // The snapshot does not record when the client connected.
         let at = ClientInfo::now(&peer);
         let session = (id, epoch, next_seq);
-        let client = Box::new(SessionClient::resumed(shard, volume, at, session));
+        let mut client = Box::new(SessionClient::resumed(shard, volume, at, session));
+        client.may_wait = may_wait;
         let input = BytesMut::from(&input[..]);
         self.admit(stream, peer, RestoredState::Session { input, negotiated, client })
     }

@@ -149,6 +149,8 @@ pub struct SessionClient {
     /// The session may be a single writer. The state of a takeover does not say, so that it stays
     /// compatible with earlier releases. The leader knows.
     may_be_single: bool,
+    /// The writer may wait behind others, so it must take over before its first mutation.
+    pub(crate) may_wait: bool,
     /// The client has sent `NBD_CMD_DISC`, so it will not come back.
     has_left: bool,
     relay_demand: Demand,
@@ -176,6 +178,7 @@ impl SessionClient {
             status: AttachmentStatus::default(),
             stalled: None,
             may_be_single: false,
+            may_wait: false,
             has_left: false,
             relay_demand: demand,
         }

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_model::outcome::shared_labels;
-use nbd_model::{FormatLevel, Outcome, Rejection, SessionId, ShardId, VolumeId, VolumeInfo};
+use nbd_model::{
+    FormatLevel, Outcome, Rejection, SessionId, ShardId, VolumeId, VolumeInfo, WriteRight,
+    WriterQueue,
+};
 use nbd_rpc::v1::session_client::SessionClient;
 use nbd_rpc::{forward_if, origin_from_wire, reason, v1};
 use tonic::Code;
@@ -142,19 +145,24 @@ pub(super) async fn writer(
         Ok(reply) => reply.into_inner(),
         // A member of an earlier release keeps its shard below the level of single writers.
         Err(status) if status.code() == Code::Unimplemented => {
-            let (level, last_session) = (FormatLevel::FIRST, SessionId::NONE);
-            return Ok(WriterState { level, last_session, absent_holder: None, branch: None });
+            let (level, right, queue) =
+                (FormatLevel::FIRST, WriteRight::NONE, WriterQueue::default());
+            return Ok(WriterState { level, right, queue, absent_holder: None, branch: None });
         }
         Err(status) => return Err(failed_call(leader, &status)),
     };
     match reply.result {
         Some(Reply::State(state)) => {
             let session = state.last_session[..].try_into().map_err(|_| RunError::Lost)?;
-            let last_session = SessionId(u128::from_be_bytes(session));
+            let session = SessionId(u128::from_be_bytes(session));
+            // A leader of an earlier release has no queue, and tells only the holder's session.
+            let right = WriteRight::from_bytes(&state.right)
+                .unwrap_or(WriteRight { session, ..WriteRight::NONE });
+            let queue = WriterQueue::from_bytes(&state.queue).unwrap_or_default();
             let level = FormatLevel::reported(state.format_level);
             let absent_holder = Some(state.absent_holder).filter(|holder| !holder.is_empty());
             let branch = (state.branch != 0).then_some(VolumeId(state.branch));
-            Ok(WriterState { level, last_session, absent_holder, branch })
+            Ok(WriterState { level, right, queue, absent_holder, branch })
         }
         Some(Reply::NotLeader(reply)) => Err(elsewhere(&reply)),
         None => Err(RunError::Lost),

@@ -49,6 +49,7 @@ use nbd_model::{
 };
 use nbd_service::trace::Tracer;
 use nbd_service::{LiveCluster, Shutdown};
+use parking_lot::Mutex;
 use tokio::sync::{RwLock, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -156,6 +157,8 @@ pub struct HostedShard {
     /// The open sessions without an attachment.
     pub detached: DetachedSessions,
     pub writers: SilentWriters,
+    /// The volumes that a waiting writer has taken, until the history records them.
+    pub taken_over: Arc<Mutex<Vec<VolumeId>>>,
     pub due: DueSnapshots,
     /// The latest time at which the shard can have been recovered.
     pub recovered_by: Instant,
@@ -179,6 +182,7 @@ impl HostedShard {
             attached: Attachments::default(),
             detached: DetachedSessions::new(settings.session_expiry),
             writers: SilentWriters::new(settings.writer_timeout),
+            taken_over: Arc::default(),
             due: DueSnapshots::default(),
             snapshot_expiry: Arc::default(),
             stopping: Arc::new(hosting.shutdown.token().child_token()),
@@ -232,6 +236,7 @@ impl HostedShard {
         parsed: Option<Command<'_>>,
     ) -> Result<Outcome, RunError> {
         let has_writers = || self.group.reader().format_level() >= FormatLevel::WRITERS;
+        let has_queues = || self.group.reader().format_level() >= FormatLevel::HEALING;
         // A front end of an earlier release takes the name of a snapshot for a new volume.
         let may_hide_snapshot =
             |name: &str| !is_new_volume_name(name, self.group.reader().format_level());
@@ -247,7 +252,14 @@ impl HostedShard {
             Some(Command::OpenReader { .. } | Command::OpenWriter(_)) if !has_writers() => {
                 return refused;
             }
-            Some(Command::OpenWriter(claim)) => self.make_way_for(&claim).await?,
+            Some(Command::QueueWriter { .. } | Command::TakeOver { .. }) if !has_queues() => {
+                return refused;
+            }
+            Some(Command::OpenWriter(claim)) => self.make_way_for(&claim, false).await?,
+            Some(Command::QueueWriter { claim, is_incoming }) => {
+                self.make_way_for(&claim, is_incoming).await?;
+            }
+            Some(Command::TakeOver { volume, .. }) => return self.take_over(command, volume).await,
             _ => {}
         }
         self.group.run(command).await

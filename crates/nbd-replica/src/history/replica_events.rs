@@ -70,6 +70,7 @@ impl ReplicaEvents {
             let now = route.borrow_and_update().clone();
             self.follow_leader(now.usable().map(|leader| (now.term, leader.node.clone())));
             self.follow_resync();
+            self.follow_writers();
             self.follow_shard(now.serving);
             let is_resyncing = self.resyncing.is_some();
             tokio::select! {
@@ -85,6 +86,14 @@ impl ReplicaEvents {
 
     fn record(&self, event: Event) {
         self.history.record(event.of_shard(self.hosted.group.shard()));
+    }
+
+    fn follow_writers(&self) {
+        let taken = std::mem::take(&mut *self.hosted.taken_over.lock());
+        for name in taken.into_iter().filter_map(|id| self.hosted.group.reader().export_name(id)) {
+            let message = "an incoming writer took over the volume";
+            self.record(Event::new("volume_taken_over", message).of_volume(&name));
+        }
     }
 
     fn follow_leader(&mut self, leader: Option<(Term, NodeName)>) {

@@ -56,7 +56,7 @@ pub(super) struct Presence {
     /// The first bytes of every reply.
     magic: [u8; 4],
     /// The client has ended its sending side.
-    has_ended: bool,
+    pub(super) has_ended: bool,
     /// The client may have left, and must be probed before the next proposal.
     is_doubtful: bool,
     /// When the connection stopped reading from the client.
@@ -214,7 +214,7 @@ impl Connection {
     }
 
     /// Handles a reset or EOF that the runtime may not have seen yet. Costs a system call.
-    fn check_socket(&mut self) -> Result<(), ConnectionError> {
+    pub(super) fn check_socket(&mut self) -> Result<(), ConnectionError> {
         self.note_ready(socket_end::ask_kernel(self.stream.tcp())?)
     }
 

@@ -62,6 +62,9 @@ impl Connection {
         if payload.since.elapsed() >= OLD_PAYLOAD_MIN {
             self.presence.doubt();
         }
+        if self.client.may_wait {
+            Box::pin(self.take_over()).await?;
+        }
         self.confirm_presence().await?;
         let Stage::Payload(payload) = std::mem::replace(&mut self.stage, Stage::Header) else {
             unreachable!("only in this stage")
@@ -94,6 +97,9 @@ impl Connection {
         no_hole: bool,
         trace: Option<Span>,
     ) -> Result<(), ConnectionError> {
+        if self.client.may_wait {
+            Box::pin(self.take_over()).await?;
+        }
         self.confirm_presence().await?;
         let seq = self.client.reserve(1);
         let (id, epoch, volume) = (self.client.id(), self.client.epoch(), self.client.volume());

@@ -12,7 +12,8 @@
 //! ```
 //! Little-endian. `replies` is the reply style: 0 for simple, 1 for structured, 2 for extended.
 //! If a split has created the session's shard, `replies` has its top bit set, and the shard's
-//! origin follows the name.
+//! origin follows the name. The next bit marks a writer that may wait. An earlier release refuses
+//! that bit, so such a connection stays with the old process.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
 use nbd_model::{Epoch, SessionId, ShardOrigin, VolumeId};
@@ -24,6 +25,7 @@ use nbd_proto::{ExportInfo, ExportName, Negotiated, ReplyStyle};
 pub(crate) const UNREAD_BYTES_MAX: usize = 256 << 10;
 
 const HAS_ORIGIN: u8 = 0x80;
+const MAY_WAIT: u8 = 0x40;
 
 /// A session between two requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub(crate) struct SessionSnapshot {
     /// The first unused sequence number.
     pub(crate) next_seq: u64,
     pub(crate) volume: VolumeId,
+    /// Whether the first mutation needs a take-over.
+    pub(crate) may_wait: bool,
     /// The session's shard, which the successor may not know yet. `None` for a shard that no split
     /// has created: such a shard has only volumes that it has created itself.
     pub(crate) origin: Option<ShardOrigin>,
@@ -70,6 +74,7 @@ impl SessionSnapshot {
             ReplyStyle::Structured => 1,
             ReplyStyle::Extended => 2,
         };
+        let style = if self.may_wait { style | MAY_WAIT } else { style };
         out.put_u8(if self.origin.is_some() { style | HAS_ORIGIN } else { style });
         out.put_u8(allocation_context.is_some().into());
         out.put_u32_le(allocation_context.unwrap_or_default());
@@ -88,7 +93,8 @@ impl SessionSnapshot {
         let size = from.try_get_u64_le()?;
         let read_only = flag(from.try_get_u8()?)?;
         let style = from.try_get_u8()?;
-        let replies = match style & !HAS_ORIGIN {
+        let may_wait = style & MAY_WAIT != 0;
+        let replies = match style & !(HAS_ORIGIN | MAY_WAIT) {
             0 => ReplyStyle::Simple,
             1 => ReplyStyle::Structured,
             2 => ReplyStyle::Extended,
@@ -120,7 +126,7 @@ impl SessionSnapshot {
         let export = ExportInfo { name, description: String::new(), size, read_only };
         let negotiated = Negotiated { export, replies, allocation_context };
         let input = Bytes::copy_from_slice(input);
-        Ok(Self { id, epoch, next_seq, volume, origin, negotiated, input })
+        Ok(Self { id, epoch, next_seq, volume, may_wait, origin, negotiated, input })
     }
 }
 
@@ -154,6 +160,7 @@ mod tests {
             epoch: Epoch(3),
             next_seq: 9,
             volume: VolumeId(1 << 32 | 2),
+            may_wait: false,
             origin: None,
             negotiated: Negotiated {
                 export,
@@ -187,6 +194,7 @@ mod tests {
         sent.negotiated.export.name = "n".repeat(EXPORT_NAME_BYTES_MAX).parse().unwrap();
         let [shard, parent, root] = [4, 1, 1].map(ShardId);
         sent.origin = Some(ShardOrigin { shard, parent, root, first_hash: 7, last_hash: 9 });
+        sent.may_wait = true;
         sent.input = vec![1; UNREAD_BYTES_MAX].into();
         let bytes = sent.encode();
         assert_eq!(bytes.len(), SESSION_SNAPSHOT_BYTES_MAX);

@@ -18,7 +18,6 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::limits::RESOLVE_MAX;
-use crate::nbd::open::SINGLE_WRITER_START;
 use crate::route::NbdAddress;
 
 /// Timeout for finding a replica, after which the client gets an error.

@@ -1,6 +1,7 @@
 //! Executes the requests of one attachment directly on the local group and store.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use nbd_front::{
     AttachRequest, AttachmentEvent, BoxFuture, BudgetShare, GroupStopped, LocalAttachment,
     ReadBuffer, ReservedMutation, SpaceGuard,
 };
-use nbd_model::{CommandHeader, CommandKind, decode_all, is_intact};
+use nbd_model::{CommandHeader, CommandKind, SessionId, decode_all, is_intact};
 use nbd_relay::{Credit, RequestFailure};
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::spawn_blocking;
@@ -33,6 +34,8 @@ use crate::group::reply::{MutationReservation, Reply};
 pub struct HostedAttachment {
     pub(crate) shard: HostedShard,
     pub target: ReadTarget,
+    /// The session of a writer that waited when it attached, and whether it has taken over since.
+    waiting: Option<(SessionId, AtomicBool)>,
     pub(crate) answers: mpsc::Sender<AttachmentEvent>,
     /// Keeps the session from expiring, and counts its I/O.
     guard: AttachmentGuard,
@@ -49,6 +52,7 @@ impl HostedAttachment {
         let (session, volume) = (attaching.session, attaching.volume);
         let guard = shard.attached.register(attaching, answers.clone());
         let reader = shard.group.reader();
+        let waiting = reader.is_waiting(volume, session).then(|| (session, AtomicBool::new(false)));
         let (branch, is_exclusive) = (reader.session_branch(session), reader.is_exclusive(session));
         let target = ReadTarget { id: volume, branch, is_exclusive };
         // `end_attachments` handles the sessions that close after the registration.
@@ -58,7 +62,19 @@ impl HostedAttachment {
         shard.review_credit(&guard.attachment);
         let entrance =
             shard.hosting.admission.entrance(shard.group.shard(), volume, answers.clone());
-        Self { shard, target, answers, guard, entrance }
+        Self { shard, target, waiting, answers, guard, entrance }
+    }
+
+    /// The target of the next read. A waiting writer becomes exclusive when this replica applies
+    /// its take-over, because the replica then has all writes of the earlier holders.
+    pub(crate) fn read_target(&self) -> ReadTarget {
+        let Some((session, has_taken_over)) = &self.waiting else { return self.target };
+        let mut is_exclusive = has_taken_over.load(Ordering::Relaxed);
+        if !is_exclusive {
+            is_exclusive = self.shard.group.reader().is_exclusive(*session);
+            has_taken_over.store(is_exclusive, Ordering::Relaxed);
+        }
+        ReadTarget { is_exclusive, ..self.target }
     }
 
     const fn attachment(&self) -> &Arc<Attachment> {
@@ -78,7 +94,7 @@ impl HostedAttachment {
         len: u64,
         buf: &mut Vec<u8>,
     ) -> Option<FinishedRead> {
-        let read = CachedRead::plan(&self.shard, self.target, offset, len)?;
+        let read = CachedRead::plan(&self.shard, self.read_target(), offset, len)?;
         buf.resize(read.len(), 0);
         let read = read.fill(buf)?;
         self.attachment().read(len, read.began, read.finished);
@@ -268,8 +284,8 @@ impl LocalAttachment for HostedAttachment {
         let span = trace.and_then(|parent| self.query_span(parent, &query, Kind::Internal));
         let trace = span.as_ref().map(Span::context);
         let local_query =
-            LocalQuery { shard: self.shard.clone(), target: self.target, query, trace };
-        let permit = self.shard.read_permit(self.target.is_exclusive);
+            LocalQuery { shard: self.shard.clone(), target: self.read_target(), query, trace };
+        let permit = self.shard.read_permit(local_query.target.is_exclusive);
         let arrived = permit.as_ref().map_or_else(clock::now, ReadPermit::since);
         let in_flight = InFlightRequest::begin(self.attachment(), arrived);
         let mut answer = QueryReply::new(self.answers.clone(), id, in_flight, query);

@@ -11,10 +11,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use nbd_front::{RunError, Subject, WriterReport, WriterState};
+use nbd_model::writer::{Place, WRITERS_MAX};
 use nbd_model::{
-    Access, FormatLevel, Outcome, SessionId, VolumeId, WriteRight, WriterClaim,
-    encode_close_session, encode_hold_right,
+    Access, FormatLevel, Outcome, SessionId, VolumeId, VolumeInfo, WriteRight, WriterClaim,
+    encode_close_session, encode_drop_writer, encode_hold_right,
 };
 use parking_lot::Mutex;
 use tracing::info;
@@ -74,11 +76,16 @@ impl HostedShard {
         let is_absent = |right: &WriteRight| {
             self.writers.is_silent(right.session) || !self.attached.contains(right.session)
         };
-        self.read_about(Subject::Volume(volume), || WriterState {
-            level: reader.format_level(),
-            last_session: self.right(volume).session,
-            absent_holder: reader.held_right(volume).filter(is_absent).map(WriteRight::holder),
-            branch: reader.volume(volume).map(|volume| volume.branch),
+        self.read_about(Subject::Volume(volume), || {
+            let (info, held) = (reader.volume(volume), reader.held_writers(volume));
+            let absent = held.first().copied().filter(|_| held.iter().all(is_absent));
+            WriterState {
+                level: reader.format_level(),
+                right: info.as_ref().map_or(WriteRight::NONE, |info| info.right),
+                absent_holder: absent.map(WriteRight::holder),
+                branch: info.as_ref().map(|info| info.branch),
+                queue: info.map(|info| info.queue).unwrap_or_default(),
+            }
         })
         .await
     }
@@ -92,11 +99,12 @@ impl HostedShard {
 
     async fn take_report(&self, report: WriterReport) -> Result<Option<Duration>, RunError> {
         let WriterReport { volume, session, has_left } = report;
-        let right = self.read_as_leader(|| self.right(volume)).await?;
+        let info = self.read_as_leader(|| self.group.reader().volume(volume)).await?;
+        let entry = info.and_then(|info| info.writers().find(|entry| entry.session == session));
         // This check also keeps the command out of a shard below its format level.
-        if right == WriteRight::NONE || right.session != session {
+        let Some(right) = entry.filter(|entry| *entry != WriteRight::NONE) else {
             return Ok(None);
-        }
+        };
         if has_left {
             self.group.run(encode_hold_right(session, volume, false)).await?;
             return Ok(None);
@@ -112,20 +120,66 @@ impl HostedShard {
     }
 
     /// Lets the silent writers of a volume yield to the single writer of `claim`.
-    pub(super) async fn make_way_for(&self, claim: &WriterClaim) -> Result<(), RunError> {
+    pub(super) async fn make_way_for(
+        &self,
+        claim: &WriterClaim,
+        is_incoming: bool,
+    ) -> Result<(), RunError> {
+        let Some(info) = self.group.reader().volume(claim.volume) else { return Ok(()) };
+        let is_new = info.queue.place_of(info.right, claim.writer) == Place::None;
         // The log rejects any other claim of another writer, and that must not cost the right.
-        if !claim.resumes && claim.replaces == self.right(claim.volume).session {
-            self.free_silent_right(claim.volume).await?;
+        if is_new && !claim.resumes && claim.replaces == info.right.session {
+            if is_incoming {
+                self.make_room_in_queue(&info).await?;
+            } else {
+                self.free_silent_right(claim.volume).await?;
+            }
         }
         self.close_silent_writers(claim.volume).await
     }
 
-    /// Frees the right of `volume` if its holder is silent. A session stays open until another
-    /// writer attaches, and its next report renews the right.
+    /// Drops the oldest silent writer that waits in a full queue. A silent holder stays, because
+    /// an idle virtual machine reconnects only with its next request.
+    async fn make_room_in_queue(&self, info: &VolumeInfo) -> Result<(), RunError> {
+        let waiting = &info.queue.waiting;
+        let is_full = waiting.len() + 1 >= WRITERS_MAX && waiting.iter().all(|it| it.is_held);
+        let silent = waiting.iter().find(|it| self.writers.is_silent(it.session));
+        if is_full && let Some(entry) = silent {
+            let outcome = self.group.run(encode_drop_writer(entry.session, info.id)).await?;
+            info!(volume = info.id.0, ?outcome, "dropped a silent writer from the full queue");
+        }
+        Ok(())
+    }
+
+    /// Runs a `TakeOver`, and notes its effect for the history.
+    pub(super) async fn take_over(
+        &self,
+        command: Bytes,
+        volume: VolumeId,
+    ) -> Result<Outcome, RunError> {
+        let outcome = self.group.run(command).await?;
+        if outcome == Outcome::SessionReplaced {
+            info!(volume = volume.0, "a waiting writer has taken over the volume");
+            self.taken_over.lock().push(volume);
+        }
+        Ok(outcome)
+    }
+
+    /// The first writer of `volume` that keeps others out, and is not silent.
+    pub fn living_writer(&self, volume: VolumeId) -> Option<WriteRight> {
+        let held = self.group.reader().held_writers(volume);
+        held.into_iter().find(|entry| !self.writers.is_silent(entry.session))
+    }
+
+    /// Frees the rights of `volume` if all its writers are silent. A session stays open until
+    /// another writer attaches, and its next report renews the right.
     pub async fn free_silent_right(&self, volume: VolumeId) -> Result<(), RunError> {
-        if let Some(WriteRight { session, .. }) = self.group.reader().held_right(volume)
-            && self.writers.is_silent(session)
-        {
+        let held = self.group.reader().held_writers(volume);
+        if !held.iter().all(|entry| self.writers.is_silent(entry.session)) {
+            return Ok(());
+        }
+        // The log drops an entry that is freed before a held one.
+        for WriteRight { session, .. } in held.into_iter().rev() {
             let outcome = self.group.run(encode_hold_right(session, volume, false)).await?;
             info!(volume = volume.0, %session, ?outcome, "freed the right of a silent writer");
         }

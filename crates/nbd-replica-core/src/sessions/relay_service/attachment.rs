@@ -442,7 +442,7 @@ impl<'a> RelayAttachment<'a> {
             query,
             buffers: self.buffers.clone(),
             shard: self.local.shard.clone(),
-            target: self.local.target,
+            target: self.local.read_target(),
             budget: self.shared.query_budget.clone(),
             pieces: self.pieces_sender.clone(),
             answers: self.local.answers.clone(),
@@ -473,7 +473,7 @@ impl<'a> RelayAttachment<'a> {
             return false;
         }
         let in_flight = self.local.begin();
-        let piece = CachedRead::plan(&self.local.shard, self.local.target, offset, len)
+        let piece = CachedRead::plan(&self.local.shard, self.local.read_target(), offset, len)
             .and_then(|read| CachedPiece::read(read, holes, &self.buffers));
         let Some(piece) = piece else { return false };
         in_flight.read(len, clock::now());

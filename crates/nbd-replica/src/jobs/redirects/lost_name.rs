@@ -27,7 +27,7 @@ pub(super) async fn replace(
     let Some(volume) = volume.filter(|_| reader.format_level() >= FormatLevel::GROWTH) else {
         return Ok(false);
     };
-    if reader.held_right(volume.id).is_none_or(|it| shard.writers.is_silent(it.session)) {
+    if shard.living_writer(volume.id).is_none() {
         crate::jobs::close_lost(shard, volume.id).await?;
     }
     // Its writer could only return by the name, which now leads to the other volume.
