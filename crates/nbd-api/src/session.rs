@@ -23,6 +23,9 @@ pub struct Session {
     /// Whether the client has attached `VOLUME@single`, as the volume's only writer.
     #[serde(default)]
     pub single_writer: bool,
+    /// Whether the single writer is incoming, and has not taken over the volume yet.
+    #[serde(default)]
+    pub waiting: bool,
     /// The writer ID of a single writer that has one: 32 hexadecimal digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writer_id: Option<String>,

@@ -101,6 +101,8 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(volumes::resize))
         .routes(routes!(volumes::trace))
         .routes(routes!(sessions::fence))
+        .routes(routes!(sessions::writers))
+        .routes(routes!(sessions::fence_writer))
         .routes(routes!(snapshots::list_of_volume, snapshots::create))
         .routes(routes!(snapshots::list))
         .routes(routes!(snapshots::get, snapshots::update, snapshots::delete))

@@ -488,13 +488,33 @@ impl Control for ControlService {
         })
     }
 
+    async fn list_writers(
+        &self,
+        request: Request<v1::ListWritersRequest>,
+    ) -> Result<Response<v1::ListWritersReply>, Status> {
+        let subject = Subject::read().id(request.get_ref().volume);
+        at_leader!(self, request, list_writers, subject, |leader, message, _shard| {
+            leader.list_writers(&message).await?
+        })
+    }
+
+    async fn fence_writer(
+        &self,
+        request: Request<v1::FenceWriterRequest>,
+    ) -> Result<Response<v1::FenceVolumeReply>, Status> {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, fence_writer, subject, |leader, message, _shard| {
+            leader.fence(message.volume, Some(&message.writer_id)).await?
+        })
+    }
+
     async fn fence_volume(
         &self,
         request: Request<v1::FenceVolumeRequest>,
     ) -> Result<Response<v1::FenceVolumeReply>, Status> {
         let subject = Subject::change().id(request.get_ref().volume);
         at_leader!(self, request, fence_volume, subject, |leader, message, _shard| {
-            leader.fence(&message).await?
+            leader.fence(message.volume, None).await?
         })
     }
 

@@ -10,12 +10,14 @@ use prost_build::{Comments, Method, Service, ServiceGenerator};
 
 /// The calls that a service has gained since it was released. Their methods have a default, so that
 /// earlier implementations of the trait still compile.
-const LATER_CALLS: [&str; 13] = [
+const LATER_CALLS: [&str; 15] = [
     "GiveUp",
     "ReserveRecovery",
     "CreateFilledVolume",
     "BeginFill",
     "EndFill",
+    "FenceWriter",
+    "ListWriters",
     "SetAccess",
     "SetRecord",
     "ReportControl",

@@ -91,6 +91,7 @@ fn requests_for_volumes() {
     let name = RenameVolume { name: "new".into() };
     sent_once(rename_volume("db", &name), r#"POST /volumes/db/rename {"name":"new"}"#);
     sent_once(fence_volume("db"), "POST /volumes/db/fence");
+    sent_once(fence_writer("db", "a/b"), "POST /volumes/db/writers/a%2Fb/fence");
     let count = TraceVolume { requests: 3 };
     sent_once(trace_volume("db", &count), r#"POST /volumes/db/trace {"requests":3}"#);
     repeated(deleted_volumes().with_prefix(Some("d")), "GET /deleted-volumes?prefix=d");

@@ -3,7 +3,7 @@
 use nbd_api::{
     BeginFill, CreateVolume, DeletedVolume, EndFill, Fenced, Operation, RenameVolume, ResizeVolume,
     RollbackVolume, RolledBack, Session, TraceVolume, Traced, UndeleteVolume, UpdateVolume, Volume,
-    VolumeDetails,
+    VolumeDetails, Writers,
 };
 
 use super::{Deleted, List};
@@ -69,6 +69,15 @@ pub fn rename_volume(name: &str, body: &RenameVolume) -> Request<Volume> {
 
 pub fn fence_volume(name: &str) -> Request<Fenced> {
     Request::post_empty(url(name).then("fence"))
+}
+
+pub fn volume_writers(name: &str) -> Request<Writers> {
+    Request::get(url(name).then("writers"))
+}
+
+/// Ends only the writer with this ID.
+pub fn fence_writer(name: &str, id: &str) -> Request<Fenced> {
+    Request::post_empty(url(name).then("writers").then(id).then("fence"))
 }
 
 pub fn trace_volume(name: &str, body: &TraceVolume) -> Request<Traced> {

@@ -153,6 +153,8 @@ calls! { Control, control, target, target, require_upgrade:
     Idempotent delete_snapshot(DeleteSnapshotRequest) -> v1::DeleteSnapshotReply;
     ReadOnly look_up_names(LookUpNamesRequest) -> (ShardId, v1::LookUpNamesReply);
     Idempotent step_redirect(StepRedirectRequest) -> v1::StepRedirectReply;
+    ReadOnly list_writers(ListWritersRequest) -> v1::ListWritersReply;
+    Idempotent fence_writer(FenceWriterRequest) -> v1::FenceVolumeReply;
     /// A delayed duplicate could fence the next writer.
     AtMostOnce fence_volume(FenceVolumeRequest) -> v1::FenceVolumeReply;
 }

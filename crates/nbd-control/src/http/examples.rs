@@ -191,6 +191,7 @@ fn session() -> Session {
         epoch: 1,
         read_only: false,
         single_writer: true,
+        waiting: false,
         writer_id: Some("5f0c1a7e9b3d4c6281e0a4d7c2b9f813".to_owned()),
         attachment: Some(Attachment {
             client: "10.0.0.9:50312".to_owned(),
@@ -499,6 +500,12 @@ fn begin_fill() -> Example {
     example("beginFill").with("name", "vol1").sends(&request).gets(&Volume { fill, ..volume() })
 }
 
+fn writers() -> Writers {
+    let id = session().writer_id;
+    let holder = Writer { id, waiting: false, migratable: true, held: true, silent: false };
+    Writers { writers: vec![holder] }
+}
+
 fn end_fill() -> Example {
     let request = EndFill { writer: WRITER.to_owned(), force: false, snapshot: None };
     example("endFill").with("name", "vol1").sends(&request).gets(&volume())
@@ -633,6 +640,10 @@ pub(super) fn examples() -> Vec<Example> {
         volumes("flattenVolume").gets(&flattening()),
         volumes("resizeVolume").sends(&resize).gets(&larger),
         volumes("traceVolume").sends(&TraceVolume { requests: 10 }).gets(&traced),
+        volumes("listWriters").gets(&writers()),
+        volumes("fenceWriter")
+            .with("id", session().writer_id)
+            .gets(&Fenced { fenced: true, writer_id: session().writer_id }),
         volumes("fenceVolume").gets(&Fenced { fenced: true, writer_id }),
         volumes("deleteVolume").with("force", false),
         example("listSessions").with("volume", "vol1").gets(&page(session())),

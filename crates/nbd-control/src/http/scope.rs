@@ -52,6 +52,8 @@ impl RouteRule {
             | "/volumes/{name}/rollback"
             | "/volumes/{name}/snapshots"
             | "/volumes/{name}/trace"
+            | "/volumes/{name}/writers"
+            | "/volumes/{name}/writers/{id}/fence"
             | "/deleted-volumes"
             | "/deleted-volumes/{id}"
             | "/deleted-volumes/{id}/undelete"

@@ -7,8 +7,8 @@ use axum::Json;
 use axum::http::StatusCode;
 use nbd_access::Principal;
 use nbd_api::time::from_millis;
-use nbd_api::{Attachment, Fenced, LostSession, Page, Session, Timestamp};
-use nbd_model::ShardId;
+use nbd_api::{Attachment, Fenced, LostSession, Page, Session, Timestamp, Writer, Writers};
+use nbd_model::{ShardId, WriterId};
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -61,6 +61,7 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
         epoch: session.epoch,
         read_only: session.read_only,
         single_writer: session.single_writer,
+        waiting: session.waiting,
         writer_id: Some(session.writer_id).filter(|id| !id.is_empty()),
         attachment,
         lost: session.lost_expires_in_ms.map(|ms| LostSession { expires_in_seconds: ms / 1000 }),
@@ -241,7 +242,7 @@ pub(super) async fn end(
 ///
 /// Ends the session and the right of the last single writer, whether it is connected or not. That
 /// writer cannot resume, so its device fails. Other writers may attach at once. Readers and shared
-/// writers stay attached.
+/// writers stay attached. All waiting writers end too.
 #[utoipa::path(
     post, path = "/volumes/{name}/fence", tag = "volumes", operation_id = "fenceVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
@@ -263,6 +264,66 @@ pub(super) async fn fence(
     }
     let writer_id = Some(reply.writer_id).filter(|id| !id.is_empty());
     Ok(Json(Fenced { fenced: reply.fenced, writer_id }))
+}
+
+/// List a volume's single writers
+///
+/// Lists each single writer that writes, waits or could resume, in the order of the queue. The
+/// answer is never stale.
+#[utoipa::path(
+    get, path = "/volumes/{name}/writers", tag = "volumes", operation_id = "listWriters",
+    params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
+    responses((status = 200, description = "The single writers.", body = Writers))
+)]
+pub(super) async fn writers(
+    api: Scope,
+    Segments(name): Segments<String>,
+    params: Params,
+) -> Result<Json<Writers>, ErrorResponse> {
+    params.none()?;
+    let deadline = api.deadline();
+    let (shard, volume) = id_of(&api, &name, deadline).await?;
+    let request = v1::ListWritersRequest { target: None, volume };
+    let reply = api.cluster.list_writers(shard, deadline.left(), request).await?;
+    let writers = reply.writers.into_iter().map(|writer| {
+        let v1::WriterView { id, waiting, migratable, held, silent } = writer;
+        Writer { id: Some(id).filter(|id| !id.is_empty()), waiting, migratable, held, silent }
+    });
+    Ok(Json(Writers { writers: writers.collect() }))
+}
+
+/// Fence one writer
+///
+/// Ends the session and the right of the writer with this ID, so that it cannot resume. No other
+/// writer is affected. `fenced` is false if the volume has no such writer any more.
+#[utoipa::path(
+    post, path = "/volumes/{name}/writers/{id}/fence", tag = "volumes",
+    operation_id = "fenceWriter",
+    params(
+        ("name" = String, Path, description = "The volume's name, percent-encoded."),
+        ("id" = String, Path, description = "The writer ID: 32 hexadecimal digits."),
+    ),
+    responses((status = 200, description = "This writer cannot write.", body = Fenced))
+)]
+pub(super) async fn fence_writer(
+    api: Scope,
+    Segments((name, id)): Segments<(String, String)>,
+    params: Params,
+) -> Result<Json<Fenced>, ErrorResponse> {
+    params.none()?;
+    let deadline = api.deadline();
+    let (shard, volume) = id_of(&api, &name, deadline).await?;
+    if id.parse::<WriterId>().is_err() {
+        let rule = "must have 32 lower-case hexadecimal digits, not all of them 0";
+        return Err(ErrorResponse::malformed("id", rule));
+    }
+    let request = v1::FenceWriterRequest { target: None, volume, writer_id: id.clone() };
+    let fenced = api.cluster.fence_writer(shard, deadline.left(), request).await?.fenced;
+    if fenced {
+        let event = Event::new("volume_fenced", format!("fenced writer {id}"));
+        api.record(event.of_volume(&name).of_shard(shard));
+    }
+    Ok(Json(Fenced { fenced, writer_id: fenced.then_some(id) }))
 }
 
 #[cfg(test)]

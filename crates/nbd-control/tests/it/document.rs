@@ -106,6 +106,8 @@ const OPERATIONS: &[&str] = &[
     "GET /api/v1/volumes/{name}/snapshots",
     "POST /api/v1/volumes/{name}/snapshots",
     "POST /api/v1/volumes/{name}/trace",
+    "GET /api/v1/volumes/{name}/writers",
+    "POST /api/v1/volumes/{name}/writers/{id}/fence",
 ];
 
 /// The path, method and definition of each operation.

@@ -18,7 +18,7 @@ pub(super) fn not_whole(rejection: Rejection) -> Status {
     Status::failed_precondition(rejection.to_string())
 }
 
-fn writer_id(text: &str) -> Result<WriterId, Status> {
+pub(super) fn writer_id(text: &str) -> Result<WriterId, Status> {
     text.parse().map_err(|error| Status::invalid_argument(format!("writer: {error}")))
 }
 

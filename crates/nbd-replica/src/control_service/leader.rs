@@ -438,7 +438,8 @@ impl ControlLeader<'_> {
         let name = self.reader().export_name(info.volume).unwrap_or_default();
         let attachment = self.shard.attached.of(info.id);
         let lost = self.shard.detached.lost(info.id).filter(|_| attachment.is_none());
-        wire::session(info, name, attachment, lost.map(|lost| lost.expires_in))
+        let waiting = self.reader().is_waiting(info.volume, info.id);
+        wire::session(info, name, attachment, lost.map(|lost| lost.expires_in), waiting)
     }
 
     /// Ends a session, whatever its current epoch. Other writers may then replace a single writer,
@@ -450,7 +451,14 @@ impl ControlLeader<'_> {
         match self.run(command).await? {
             Outcome::SessionClosed => {
                 info!(%session, "ended a session");
-                if let Some(volume) = volume.filter(|_| !request.keeps_right) {
+                // A writer that is freed before a later one could not attach again.
+                let is_last = |volume: &VolumeId| {
+                    self.reader()
+                        .held_writers(*volume)
+                        .last()
+                        .is_none_or(|it| it.session == session)
+                };
+                if let Some(volume) = volume.filter(|it| !request.keeps_right && is_last(it)) {
                     let report = WriterReport { volume, session, has_left: true };
                     match self.shard.report_writer(report).await {
                         // The session has ended. The new shard frees the right after its timeout.

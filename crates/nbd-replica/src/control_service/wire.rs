@@ -97,6 +97,7 @@ pub(super) fn session(
     name: String,
     attachment: Option<Arc<Attachment>>,
     lost_expires_in: Option<Duration>,
+    waiting: bool,
 ) -> v1::SessionView {
     let attachment = attachment.map(|attachment| v1::SessionAttachment {
         client: attachment.caller.client.clone(),
@@ -116,6 +117,7 @@ pub(super) fn session(
         attachment,
         lost_expires_in_ms: lost_expires_in
             .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+        waiting,
         read_only: info.access == Access::ReadOnly,
         single_writer: matches!(info.access, Access::Single(_)),
         writer_id: match info.access {

@@ -58,6 +58,7 @@ Examples:
 
 READ and WRITTEN count the bytes since the session attached to the current LEADER.
 ACCESS is `shared`, `ro` (read-only), or `single` (the only writer) with the writer ID, if any.
+An incoming writer is marked as `waiting` until its first write.
 CERTIFICATE is the name in the certificate of a client that uses TLS.
 A lost client has had no contact with the cluster for 10 seconds. `nbdctl volume rm` ignores it,
 unless it still holds the volume as its single writer.";
@@ -126,6 +127,7 @@ fn list(
 /// The access of a session, as the suffix of an export name writes it.
 fn access(session: &Session) -> String {
     match &session.writer_id {
+        Some(id) if session.waiting => format!("single:{},waiting", human::visible(id)),
         Some(id) => format!("single:{}", human::visible(id)),
         None if session.single_writer => "single".to_owned(),
         None if session.read_only => "ro".to_owned(),

@@ -37,6 +37,7 @@ use nbd_api::{
     CopyKind, Fenced, FillKind, HealthStatus, ListedVolume, ResizeVolume, SnapshotUse, TraceVolume,
     Traced, UpdateVolume, Volume, VolumeDetails,
 };
+use nbd_model::WriterId;
 use nbd_service::{ByteSize, stderr};
 
 pub(crate) use self::clones::RollbackArgs;
@@ -175,6 +176,9 @@ enum Command {
     Fence {
         /// The name of the volume.
         name: String,
+        /// Fence only the writer with this ID. `nbdctl session list` shows the IDs.
+        #[arg(long, value_name = "ID")]
+        writer: Option<WriterId>,
     },
     /// Trace the next requests of a volume, from the clients to every replica.
     #[command(after_help = TRACE_HELP)]
@@ -242,9 +246,10 @@ If a command with +SIZE gets no response, repeat it. The volume grows only once.
 const FENCE_HELP: &str = "\
 Examples:
   nbdctl volume fence vol1
+  nbdctl volume fence vol1 --writer 5f0c1a7e9b3d4c6281e0a4d7c2b9f813
 
 The writer loses what it has not written yet, as in a power failure. Other writers may attach at
-once. Readers and shared writers stay attached.";
+once. Readers and shared writers stay attached. Without --writer, all waiting writers end too.";
 
 const TRACE_HELP: &str = "\
 Examples:
@@ -362,7 +367,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             promote(context, &name, yes)
         }
         Command::Release { name, yes } => release::run(context, &name, yes),
-        Command::Fence { name } => fence(context, &name),
+        Command::Fence { name, writer } => fence(context, &name, writer),
         Command::Trace { name, requests } => trace(context, &name, requests),
         Command::Rm { names, force, with_snapshots, when_unused, yes } => {
             confirm_removal(&names, with_snapshots, yes)?;
@@ -531,13 +536,20 @@ fn size_line(volume: &Volume) -> String {
     format!("{} has {}\n", human::name(&volume.name), human::size(volume.size))
 }
 
-fn fence(mut context: CommandContext, name: &str) -> Result<(), Failure> {
-    let response = context.client.send(&requests::fence_volume(name))?;
+fn fence(mut context: CommandContext, name: &str, writer: Option<WriterId>) -> Result<(), Failure> {
+    let request = match writer {
+        Some(id) => requests::fence_writer(name, &id.to_string()),
+        None => requests::fence_volume(name),
+    };
+    let response = context.client.send(&request)?;
     context.out.print_response(&response, |_, Fenced { fenced, writer_id }: &Fenced| {
         let name = human::name(name);
         match writer_id.as_deref().map(human::visible) {
             Some(id) => format!("{name}: writer {id} is fenced, and cannot resume\n"),
             None if *fenced => format!("{name}: its single writer is fenced\n"),
+            None if writer.is_some() => {
+                format!("{name} has no such writer: there is nothing to fence\n")
+            }
             None => format!("{name} has no single writer: there is nothing to fence\n"),
         }
     })

@@ -119,6 +119,22 @@ fn a_writer_between_two_connections_keeps_its_volume() {
 }
 
 #[test]
+fn a_late_fence_that_names_its_writer_spares_the_successor() {
+    let fixture = Fixture::start(Duration::from_secs(3600));
+    let fence = |id: &str| fixture.send("POST", &format!("v/writers/{id}/fence"), "");
+    fixture.lose("v", fixture.written("v"));
+    let listed =
+        json!({"id": ID, "waiting": false, "migratable": false, "held": true, "silent": false});
+    assert_eq!(fixture.send("GET", "v/writers", "").json(), json!({"writers": [listed]}));
+    assert_eq!(fence("a").status, 400);
+    assert_eq!(fence(ID).json(), json!({"fenced": true, "writer_id": ID}));
+    assert!(refusal(fixture.resume("v")).contains("lost its right"));
+    let mut successor = fixture.connect(&format!("v@single:{}", "b".repeat(32))).unwrap();
+    assert_eq!(fence(ID).json()["fenced"], false);
+    successor.write(0, &[2; 512]).unwrap();
+}
+
+#[test]
 fn a_silent_writer_yields_only_to_an_operator_or_a_single_writer() {
     let fixture = Fixture::start(TIMEOUT);
     for volume in ["kept", "taken", "back"] {
