@@ -45,7 +45,8 @@ use nbd_front::{
     WriterReport, WriterState,
 };
 use nbd_model::{
-    Command, FormatLevel, Outcome, Rejection, VolumeId, VolumeInfo, decode_all, is_new_volume_name,
+    Command, FormatLevel, Outcome, Rejection, VolumeId, VolumeInfo, WriterMode, decode_all,
+    is_new_volume_name,
 };
 use nbd_service::trace::Tracer;
 use nbd_service::{LiveCluster, Shutdown};
@@ -255,9 +256,12 @@ impl HostedShard {
             Some(Command::QueueWriter { .. } | Command::TakeOver { .. }) if !has_queues() => {
                 return refused;
             }
-            Some(Command::OpenWriter(claim)) => self.make_way_for(&claim, false).await?,
+            Some(Command::OpenWriter(claim)) => {
+                self.make_way_for(&claim, WriterMode::Plain).await?
+            }
             Some(Command::QueueWriter { claim, is_incoming }) => {
-                self.make_way_for(&claim, is_incoming).await?;
+                let mode = if is_incoming { WriterMode::Incoming } else { WriterMode::Migratable };
+                self.make_way_for(&claim, mode).await?;
             }
             Some(Command::TakeOver { volume, .. }) => return self.take_over(command, volume).await,
             _ => {}

@@ -5,6 +5,7 @@ mod read_window;
 mod rules;
 mod splits;
 mod stale_writes;
+mod waiting;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -256,6 +257,16 @@ async fn serve(
     let shard = front.shards.get(shard).unwrap();
     let mut session = SessionClient::new(shard, VOLUME, ClientInfo::now(&peer));
     session.open().await.unwrap();
+    serve_session(front, session, replies, stream)
+}
+
+fn serve_session(
+    front: &Arc<Front>,
+    session: SessionClient,
+    replies: ReplyStyle,
+    stream: TcpStream,
+) -> JoinHandle<Option<SessionClient>> {
+    let peer = stream.peer_addr().unwrap();
     let meter = session_meter(&session, ConnectionOrigin { number: 1, peer }, "v", front);
     let export = ExportInfo {
         name: "v".parse().unwrap(),

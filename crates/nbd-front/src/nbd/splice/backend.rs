@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use nbd_model::writer::SINGLE_WRITER_START;
 use nbd_net::{Connector, set_options};
 use nbd_proto::limits::{BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, REQUEST_PAYLOAD_BYTES_MAX};
 use nbd_proto::option::InfoRequests;

@@ -16,7 +16,7 @@ use nbd_front::{RunError, Subject, WriterReport, WriterState};
 use nbd_model::writer::{Place, WRITERS_MAX};
 use nbd_model::{
     Access, FormatLevel, Outcome, SessionId, VolumeId, VolumeInfo, WriteRight, WriterClaim,
-    encode_close_session, encode_drop_writer, encode_hold_right,
+    WriterMode, encode_close_session, encode_drop_writer, encode_hold_right,
 };
 use parking_lot::Mutex;
 use tracing::info;
@@ -123,13 +123,14 @@ impl HostedShard {
     pub(super) async fn make_way_for(
         &self,
         claim: &WriterClaim,
-        is_incoming: bool,
+        mode: WriterMode,
     ) -> Result<(), RunError> {
         let Some(info) = self.group.reader().volume(claim.volume) else { return Ok(()) };
-        let is_new = info.queue.place_of(info.right, claim.writer) == Place::None;
+        let place = info.queue.place_of(info.right, claim.writer);
+        let is_new = place == Place::None || place == Place::TakenOver && mode == WriterMode::Plain;
         // The log rejects any other claim of another writer, and that must not cost the right.
         if is_new && !claim.resumes && claim.replaces == info.right.session {
-            if is_incoming {
+            if mode == WriterMode::Incoming {
                 self.make_room_in_queue(&info).await?;
             } else {
                 self.free_silent_right(claim.volume).await?;

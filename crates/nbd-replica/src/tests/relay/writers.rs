@@ -2,8 +2,8 @@
 
 use nbd_front::WriterReport;
 use nbd_model::{
-    FormatLevel, Outcome, Owner, Rejection, SessionId, WriteRight, WriterClaim, encode_open_reader,
-    encode_open_writer,
+    FormatLevel, Outcome, Owner, Rejection, SessionId, WriteRight, WriterClaim, WriterId,
+    encode_open_reader, encode_open_writer, encode_queue_writer, encode_take_over,
 };
 
 use super::support::{Follower, Leader, route_to};
@@ -18,7 +18,14 @@ async fn no_command_of_writers_is_proposed_below_their_level() {
     let replaces = SessionId::NONE;
     let claim = WriterClaim { session, volume, owner, writer: None, resumes: false, replaces };
     for shard in [&leader.shard, &follower.shard] {
-        for command in [encode_open_reader(session, volume, owner), encode_open_writer(&claim)] {
+        let incoming =
+            encode_queue_writer(&WriterClaim { writer: WriterId::new(1), ..claim }, true);
+        for command in [
+            encode_open_reader(session, volume, owner),
+            encode_open_writer(&claim),
+            incoming,
+            encode_take_over(session, volume),
+        ] {
             assert_eq!(shard.run(&command).await, Ok(Outcome::Rejected(Rejection::BadCommand)));
         }
     }
