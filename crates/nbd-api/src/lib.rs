@@ -14,6 +14,7 @@
 //! - [`receiver`]: notifications; [`project`]: quotas.
 //! - [`claims`]: the labels of deleted claims of Kubernetes.
 //! - [`kubernetes`]: the labels that describe a claim.
+//! - [`device`]: the block devices of the CSI driver.
 //! - [`fill`]: standbys and unfinished volumes.
 //! - [`certificate`]: the renewal of certificates.
 //! - [`enrolment`], [`access`]: invitations and joins; the cluster's tokens and certificates.
@@ -41,6 +42,7 @@ pub mod clone;
 pub mod cluster;
 pub mod command;
 pub mod copies;
+pub mod device;
 pub mod enrolment;
 pub mod fill;
 pub mod history;
