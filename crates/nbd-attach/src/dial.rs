@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use nbd_ca::Addresses;
 use nbd_client::{ConnectError, Negotiation};
+use nbd_model::writer::{Place, WriterMode};
 use nbd_net::Connector;
 use nbd_net::connect::ATTEMPT_DELAY;
-use nbd_proto::constants::option_reply::{ERR_POLICY, ERR_UNKNOWN, ERR_UNSUP};
+use nbd_proto::constants::option_reply::{ERR_INVALID, ERR_POLICY, ERR_UNKNOWN, ERR_UNSUP};
 use nbd_proto::{ExportName, RemoteExport, ReplyStyle, encode_disconnect};
 use nbd_tls::{Stream, Tls};
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,33 @@ pub struct Target {
     pub follows_cluster: bool,
     /// The TLS directory, as an absolute path. It is read for every connection.
     pub tls: Option<PathBuf>,
+    /// Only the first session names it. A resumed writer keeps its place and its permission.
+    #[serde(default)]
+    pub migration: Migration,
+}
+
+/// The part that a writer has in a live migration.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Migration {
+    /// The writer keeps all others out.
+    #[default]
+    Off,
+    /// Another writer may follow this one.
+    Migratable,
+    /// The writer reads at once, and takes the volume with its first write. Others may follow it.
+    Incoming,
+}
+
+impl Migration {
+    /// What follows the writer ID in the export name.
+    pub const fn suffix(self) -> &'static str {
+        match self {
+            Self::Off => WriterMode::Plain.suffix(),
+            Self::Migratable => WriterMode::Migratable.suffix(),
+            Self::Incoming => WriterMode::Incoming.suffix(),
+        }
+    }
 }
 
 /// Why a device got no connection.
@@ -74,6 +102,8 @@ pub(crate) enum Claim {
     First,
     /// The device may have cached data. No other writer may have had the volume in between.
     Resume,
+    /// No session follows. The server only describes the writer's place in the queue.
+    Place,
 }
 
 /// A connection that has attached the volume.
@@ -91,7 +121,7 @@ pub struct Session {
 #[derive(Debug)]
 struct Offer {
     negotiation: Negotiation,
-    size: u64,
+    export: RemoteExport,
     link: Link,
     /// The name under which this server also reports the volume's branch.
     with_branch: Option<ExportName>,
@@ -139,7 +169,7 @@ impl Target {
         let name = with_branch.map_or_else(|| self.export(claim), Ok)?;
         let attached = timeout(ATTACH_TIMEOUT, negotiation.attach(&name)).await;
         let attached = attached.unwrap_or(Err(ConnectError::TimedOut(ATTACH_TIMEOUT)));
-        let (stream, export) = attached.map_err(|error| classify(error).at(&link.server))?;
+        let (stream, export) = attached.map_err(|error| self.classify(error).at(&link.server))?;
         let branch = export.description.clone().filter(|text| has_branch && !text.is_empty());
         let session = Session { stream, export, link, branch };
         if self.snapshot.is_some() && session.export.description != self.snapshot {
@@ -156,7 +186,32 @@ impl Target {
     pub async fn size(&self) -> Result<u64, DialError> {
         let offer = self.race(Claim::Resume, None, STALL_TIMEOUT).await?;
         offer.negotiation.abort().await;
-        Ok(offer.size)
+        Ok(offer.export.size)
+    }
+
+    /// Asks whether this writer holds or awaits the volume, with no other writer behind it.
+    ///
+    /// # Errors
+    /// No server describes the volume.
+    pub async fn is_last_writer(&self) -> Result<bool, DialError> {
+        let offer = self.race(Claim::Place, None, STALL_TIMEOUT).await?;
+        offer.negotiation.abort().await;
+        Ok(offer.export.description.as_deref() == Some(Place::Last.as_str()))
+    }
+
+    fn classify(&self, error: ConnectError) -> DialError {
+        let reason = match &error {
+            _ if self.migration == Migration::Off => None,
+            // An older server takes the suffix for a part of the writer ID.
+            ConnectError::Refused { error: ERR_INVALID, .. } => {
+                Some("the server is too old for live migration")
+            }
+            ConnectError::Refused { error: ERR_UNSUP, .. } => {
+                Some("the format level is too low for live migration: run `nbdctl cluster upgrade`")
+            }
+            _ => None,
+        };
+        reason.map_or_else(|| classify(error), |reason| DialError::Unsupported(reason.to_owned()))
     }
 
     async fn race(
@@ -197,8 +252,9 @@ impl Target {
         let Self { volume, writer_id, .. } = self;
         export_name(&match claim {
             _ if self.read_only => format!("{volume}@ro"),
-            Claim::First => format!("{volume}@single:{writer_id}"),
+            Claim::First => format!("{volume}@single:{writer_id}{}", self.migration.suffix()),
             Claim::Resume => format!("{volume}@single:{writer_id},resume"),
+            Claim::Place => format!("{volume}@single:{writer_id}{}", WriterMode::Place.suffix()),
         })
     }
 }
@@ -223,9 +279,9 @@ impl Race {
         let socket = SocketId::of(&stream)?;
         let mut negotiation = Negotiation::new(stream, &server, self.tls.clone());
         match self.describe(&mut negotiation, &self.target.export(self.claim)?).await {
-            Ok(size) => {
+            Ok(export) => {
                 let with_branch = self.export_with_branch(&mut negotiation).await?;
-                Ok(Offer { negotiation, size, link: Link { server, socket }, with_branch })
+                Ok(Offer { negotiation, export, link: Link { server, socket }, with_branch })
             }
             Err(DialError::NoVolume) => Err(self.why_unknown(&mut negotiation).await),
             Err(error) => Err(error),
@@ -249,11 +305,16 @@ impl Race {
         }
     }
 
-    /// Returns the size. An older server takes the whole export name for the name of a new volume.
-    async fn describe(&self, at: &mut Negotiation, export: &ExportName) -> Result<u64, DialError> {
-        let RemoteExport { name, size, .. } = at.describe(export).await.map_err(classify)?;
-        let is_canonical = name.is_some_and(|name| name.as_str() == self.target.volume);
-        is_canonical.then_some(size).ok_or_else(too_old)
+    /// An older server takes the whole export name for the name of a new volume.
+    async fn describe(
+        &self,
+        at: &mut Negotiation,
+        export: &ExportName,
+    ) -> Result<RemoteExport, DialError> {
+        let found = at.describe(export).await.map_err(|error| self.target.classify(error))?;
+        let is_canonical =
+            found.name.as_ref().is_some_and(|name| name.as_str() == self.target.volume);
+        is_canonical.then_some(found).ok_or_else(too_old)
     }
 
     /// Tells a missing volume from an older server, which knows the volume but no suffix.

@@ -19,6 +19,7 @@
 //! - `manager`: the device manager. [`program`] is its entry point.
 //! - `dial`, `tcp`: find a server and open a session; socket options and the kernel's TCP table.
 //! - `driver`, `device`: the kernel's driver, and how its timeouts are used.
+//! - [`device_files`]: `/dev` in containers.
 //! - [`direct_read`]: the child process that reads from an idle device.
 //! - `first_session`, `writer_file`: how a new device replaces the machine's earlier one.
 //! - `record`, `writer_id`: the state directory; the ID.
@@ -26,6 +27,7 @@
 //! - [`risks`]: setups that can hang the machine.
 
 mod device;
+pub mod device_files;
 mod dial;
 pub mod direct_read;
 mod driver;
@@ -45,7 +47,7 @@ mod writer_file;
 mod writer_id;
 
 pub use device::{Device, SYS_BLOCK};
-pub use dial::{DialError, Session, Target};
+pub use dial::{DialError, Migration, Session, Target};
 pub use driver::local::LocalDevice;
 pub use error::Error;
 pub use machine::{AttachOptions, Growth, Listed, Machine, State};

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nbd_model::writer::TAKEN_OVER;
 use nbd_proto::constants::TransmissionFlags;
 use tokio::time::sleep;
 
@@ -66,6 +67,13 @@ pub enum State {
     },
     /// Another program has attached the device, and nothing reconnects it.
     Unmanaged,
+}
+
+impl State {
+    /// Whether the device has failed only because its volume has migrated to another writer.
+    pub fn is_taken_over(&self) -> bool {
+        matches!(self, Self::Failed { reason } if reason == TAKEN_OVER)
+    }
 }
 
 /// The size of a device in bytes, before and after [`Machine::grow`].

@@ -14,7 +14,7 @@ use crate::limits::STALL_TIMEOUT;
 use crate::machine::Machine;
 use crate::manager::{self, Settings};
 use crate::record::STATE_DIRECTORY;
-use crate::{direct_read, refresher, risks};
+use crate::{device_files, direct_read, refresher, risks};
 
 /// Threads that encrypt. Every stack is locked in memory, so large machines get no more.
 const WORKER_THREADS_MAX: usize = 4;
@@ -43,6 +43,10 @@ pub struct Args {
     #[arg(long, env = "NBD_ATTACH_GROW_INTERVAL", default_value = "0s", value_name = "TIME")]
     grow_interval: HumanDuration,
 
+    /// Mount a devtmpfs at /dev if that is only a copy. Use it only in a container.
+    #[arg(long, env = "NBD_ATTACH_MOUNT_DEV")]
+    mount_dev: bool,
+
     /// Log lines as text or as JSON.
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
     log_format: LogFormat,
@@ -62,6 +66,9 @@ pub fn run(args: Args) -> Result<(), Failure> {
     }
     panics::install();
     telemetry::init_logging(args.log_format, None)?;
+    if args.mount_dev {
+        device_files::mount().context("mount a devtmpfs at /dev")?;
+    }
     open_files::raise_limit();
     // Must run before other threads start, so that they inherit the state.
     io_flusher::enable();

@@ -8,7 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_proto::constants::option_reply::{ERR_PLATFORM, ERR_POLICY, ERR_UNKNOWN, ERR_UNSUP};
+use nbd_proto::constants::option_reply::{
+    ERR_INVALID, ERR_PLATFORM, ERR_POLICY, ERR_UNKNOWN, ERR_UNSUP,
+};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
@@ -19,7 +21,8 @@ use crate::driver::{Driver as _, Timeouts};
 use crate::manager::{self, Settings};
 use crate::record::StateDirectory;
 use crate::{
-    AttachOptions, Device, DialError, Error, Growth, Machine, State, Target, WriterFile, WriterId,
+    AttachOptions, Device, DialError, Error, Growth, Machine, Migration, State, Target, WriterFile,
+    WriterId,
 };
 
 const SIZE: u64 = 1 << 20;
@@ -53,6 +56,7 @@ impl Fixture {
             snapshot: None,
             servers: servers.iter().map(|server| server.address.clone()).collect(),
             follows_cluster: false,
+            migration: Migration::Off,
             tls: None,
         };
         Self { machine, driver, servers, target, directory }
@@ -137,6 +141,37 @@ async fn a_device_is_attached_once_and_detached_when_unused() {
     fixture.machine.detach(DEVICE, false).unwrap();
     assert_eq!(fixture.state(), None);
     assert!(matches!(fixture.machine.detach(DEVICE, false), Err(Error::Unmanaged(_))));
+}
+
+// Goal: a second `incoming` would bring a device with stale data back into the queue.
+#[tokio::test]
+async fn a_waiting_device_only_resumes_and_ends_at_a_take_over() {
+    for (answer, is_taken_over) in [(Answer::TakenOver, true), (Answer::Refuse(ERR_POLICY), false)]
+    {
+        let mut fixture = Fixture::new();
+        fixture.target.migration = Migration::Incoming;
+        fixture.attach().await.unwrap();
+        let manager = fixture.manage(SETTINGS).await;
+        fixture.cut();
+        fixture.wait_for_sockets(2).await;
+        assert_eq!(fixture.sessions(), ["vol@single:ID,incoming", "vol@single:ID,resume"]);
+        fixture.answer(answer);
+        fixture.cut();
+        wait_until("the end", || matches!(fixture.state(), Some(State::Failed { .. }))).await;
+        assert_eq!(fixture.state().unwrap().is_taken_over(), is_taken_over);
+        manager.abort();
+    }
+}
+
+#[tokio::test]
+async fn an_old_cluster_is_named_as_the_obstacle_to_a_migration() {
+    let mut fixture = Fixture::new();
+    fixture.target.migration = Migration::Migratable;
+    for (code, part) in [(ERR_INVALID, "too old"), (ERR_UNSUP, "nbdctl cluster upgrade")] {
+        fixture.answer(Answer::Refuse(code));
+        let error = fixture.attach().await.unwrap_err().to_string();
+        assert!(error.contains(part), "{error}");
+    }
 }
 
 // Goal: a machine is cut off, and is started again elsewhere from the same disk.

@@ -14,6 +14,15 @@ impl WriterId {
     pub fn random() -> Self {
         Self(rand::random())
     }
+
+    /// A random ID that begins with the hex digits of `mark`, of which at most 16 count.
+    pub fn marked(mark: &str) -> Self {
+        let digits = mark.chars().map_while(|it| it.to_digit(16)).take(16);
+        let shifts = (0..32_u32).rev().map(|place| 4 * place);
+        Self(digits.zip(shifts).fold(Self::random().0, |id, (digit, shift)| {
+            (id & !(0xf_u128 << shift)) | (u128::from(digit) << shift)
+        }))
+    }
 }
 
 impl fmt::Display for WriterId {
@@ -48,6 +57,15 @@ impl From<WriterId> for String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn marked_ids_differ_only_after_their_mark() {
+        for mark in ["", "00f1e2d3c4b5"] {
+            let [first, second] = [(); 2].map(|()| WriterId::marked(mark).to_string());
+            assert!(first.starts_with(mark) && second.starts_with(mark), "{first} {second}");
+            assert_ne!(first, second);
+        }
+    }
 
     #[test]
     fn an_id_has_one_spelling() {

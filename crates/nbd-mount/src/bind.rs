@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use nbd_attach::{Device, device_files};
+
 use crate::disk::run;
 use crate::{Attached, Error, Mounter};
 
@@ -56,8 +58,7 @@ impl Mounter {
         if read_only {
             attached = self.attach(volume, true, Duration::ZERO)?;
         }
-        File::options().append(true).create(true).open(to).map_err(Error::file(to))?;
-        run(Command::new("mount").arg("--bind").arg(attached.device.to_string()).arg(to))
+        bind_file(attached.unless_migratable()?.device, to)
     }
 
     /// Undoes [`Self::bind`] or [`Self::bind_device`], and deletes the mount point.
@@ -82,6 +83,15 @@ impl Mounter {
 
 fn scratch_path(path: &Path) -> PathBuf {
     path.with_added_extension("cinderblock")
+}
+
+pub(crate) fn bind_file(device: Device, to: &Path) -> Result<(), Error> {
+    // The mount table would not show that a file from a copy of `/dev` is a device.
+    if !device_files::is_devtmpfs() {
+        return Err(Error::NoDevtmpfs);
+    }
+    File::options().append(true).create(true).open(to).map_err(Error::file(to))?;
+    run(Command::new("mount").arg("--bind").arg(device.to_string()).arg(to))
 }
 
 fn bind_directory(from: &Path, to: &Path, options: &str) -> Result<(), Error> {

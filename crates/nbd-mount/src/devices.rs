@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nbd_attach::{
-    AttachOptions, Device, DialError, Listed, Machine, STATE_DIRECTORY, SYS_BLOCK, State, Target,
-    WriterId,
+    AttachOptions, Device, DialError, Listed, Machine, Migration, STATE_DIRECTORY, SYS_BLOCK,
+    State, Target, WriterId,
 };
 use nbd_service::HostPort;
 use parking_lot::Mutex;
@@ -43,9 +43,16 @@ pub struct Mounter {
     reserved: Busy,
     /// While a device grows, the kernel reconnects none. One at a time keeps these pauses short.
     growing: Mutex<()>,
+    /// The hex digits with which each writer ID begins.
+    mark: String,
+    /// The mount points that are being trimmed or unmounted.
+    pub(crate) points: Busy,
+    /// The directory with the progress of trims.
+    pub(crate) trims: PathBuf,
 }
 
-/// A device of a volume. A volume can have a writable and a read-only one.
+/// A device of a volume. A volume can have a read-only one beside its writable one. Only a
+/// volume that migrates has several writable ones.
 #[derive(Debug, Clone)]
 pub struct Attached {
     pub device: Device,
@@ -56,6 +63,23 @@ pub struct Attached {
 }
 
 impl Attached {
+    fn of(Listed { device, state, size, target }: Listed) -> Option<Self> {
+        Some(Self { device, state, size: size.unwrap_or(0), target: target? })
+    }
+
+    pub fn volume(&self) -> &str {
+        &self.target.volume
+    }
+
+    pub(crate) fn is_migratable(&self) -> bool {
+        self.target.migration != Migration::Off
+    }
+
+    /// A format, a check or a mount writes, and would take the volume from a virtual machine.
+    pub(crate) fn unless_migratable(self) -> Result<Self, Error> {
+        if self.is_migratable() { Err(Error::Migrates) } else { Ok(self) }
+    }
+
     /// Why the device, or its file system at `mount`, needs a new start.
     pub fn failure(&self, mount: Option<&Mount>) -> Option<String> {
         if let State::Failed { reason } = &self.state {
@@ -77,13 +101,30 @@ impl Attached {
 impl Mounter {
     pub fn new(flags: Flags, tls: Option<PathBuf>) -> Self {
         Self {
+            trims: flags.state_dir.join("trims"),
             machine: Machine::new(flags.state_dir),
             servers: flags.nbd.iter().map(ToString::to_string).collect(),
             // The device manager has another working directory.
             tls: tls.map(|path| std::path::absolute(&path).unwrap_or(path)),
             reserved: Busy::default(),
             growing: Mutex::default(),
+            mark: String::new(),
+            points: Busy::default(),
         }
+    }
+
+    /// Begins each new writer ID with the hex digits of `mark`.
+    #[must_use]
+    pub fn with_mark(self, mark: String) -> Self {
+        Self { mark, ..self }
+    }
+
+    /// The devices of all volumes. Takes no lock and opens no device, so it works in an outage.
+    ///
+    /// # Errors
+    /// The state directory cannot be read.
+    pub fn all_devices(&self) -> Result<Vec<Attached>, Error> {
+        Ok(self.machine.list()?.into_iter().filter_map(Attached::of).collect())
     }
 
     /// The devices of `volume`, including failed ones.
@@ -92,10 +133,7 @@ impl Mounter {
     /// The state directory is not usable.
     pub fn devices(&self, volume: &str) -> Result<Vec<Attached>, Error> {
         self.machine.recover()?;
-        let convert = |Listed { device, state, size, target }| {
-            Some(Attached { device, state, size: size.unwrap_or(0), target: target? })
-        };
-        Ok(self.machine.list_of(volume)?.into_iter().filter_map(convert).collect())
+        Ok(self.machine.list_of(volume)?.into_iter().filter_map(Attached::of).collect())
     }
 
     pub(crate) fn volume_of(&self, device: Device) -> Result<Option<String>, Error> {
@@ -123,13 +161,27 @@ impl Mounter {
         block_size: u64,
         retry_for: Duration,
     ) -> Result<Attached, Error> {
+        let target = self.new_target(volume, read_only)?;
+        for attached in self.devices(volume)? {
+            if attached.target.read_only != read_only {
+                continue;
+            }
+            if !attached.has_failed() {
+                return attached.unless_migratable();
+            }
+            self.detach_device(&attached)?;
+        }
+        retry(retry_for, || self.try_attach(&target, block_size))
+    }
+
+    pub(crate) fn new_target(&self, volume: &str, read_only: bool) -> Result<Target, Error> {
         if volume.contains('@') {
             return Err(DialError::Invalid("a volume's name must not contain @".to_owned()).into());
         }
         let follows_cluster = self.servers.is_empty();
-        let target = Target {
+        Ok(Target {
             volume: volume.to_owned(),
-            writer_id: WriterId::random(),
+            writer_id: WriterId::marked(&self.mark),
             read_only,
             snapshot: None,
             servers: if follows_cluster {
@@ -139,32 +191,11 @@ impl Mounter {
             },
             follows_cluster,
             tls: self.tls.clone(),
-        };
-        let find = || {
-            let mut devices = self.devices(volume)?.into_iter();
-            Ok::<_, Error>(devices.find(|attached| attached.target.read_only == read_only))
-        };
-        match find()? {
-            Some(failed) if failed.has_failed() => self.detach_device(&failed)?,
-            Some(working) => return Ok(working),
-            None => {}
-        }
-        let started_at = Instant::now();
-        loop {
-            match self.try_attach(&target, block_size) {
-                Err(error) if error.is_temporary() && started_at.elapsed() < retry_for => {
-                    thread::sleep(RETRY_DELAY);
-                }
-                Err(error) => return Err(error),
-                Ok(device) => {
-                    info!(volume, %device, read_only, "attached");
-                    return find()?.ok_or(Error::NotAttached);
-                }
-            }
-        }
+            migration: Migration::Off,
+        })
     }
 
-    fn try_attach(&self, target: &Target, block_size: u64) -> Result<Device, Error> {
+    pub(crate) fn try_attach(&self, target: &Target, block_size: u64) -> Result<Attached, Error> {
         // A writer would create a missing volume, but a reader does not.
         block_on(Target { read_only: true, ..target.clone() }.size())??;
         if self.machine.has_manager() != Some(true) {
@@ -172,7 +203,9 @@ impl Mounter {
         }
         let (device, _reserved) = self.reserve_device()?;
         let options = AttachOptions { device: Some(device), block_size, retry_for: Duration::ZERO };
-        Ok(block_on(self.machine.attach(target.clone(), None, options))??)
+        let device = block_on(self.machine.attach(target.clone(), None, options))??;
+        info!(volume = target.volume, %device, read_only = target.read_only, "attached");
+        self.machine.describe(device)?.and_then(Attached::of).ok_or(Error::NotAttached)
     }
 
     /// The kernel would reuse the number of a failed device. A container that still has its device
@@ -216,6 +249,22 @@ impl Mounter {
             return Err(nbd_attach::Error::Disconnected(*device).into());
         };
         Ok(block_on(blank::is_blank(target, &server))??)
+    }
+}
+
+/// Repeats `attempt` while its errors are temporary.
+pub(crate) fn retry<T>(
+    retry_for: Duration,
+    attempt: impl Fn() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let started_at = Instant::now();
+    loop {
+        match attempt() {
+            Err(error) if error.is_temporary() && started_at.elapsed() < retry_for => {
+                thread::sleep(RETRY_DELAY);
+            }
+            ended => return ended,
+        }
     }
 }
 

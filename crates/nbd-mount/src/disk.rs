@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use nbd_attach::device_files;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -28,6 +29,9 @@ pub(crate) struct Disk {
 impl Disk {
     pub(crate) fn lock(path: impl Into<PathBuf>) -> Result<Self, Error> {
         let path = path.into();
+        if !path.exists() && !device_files::is_devtmpfs() {
+            return Err(Error::NoDevtmpfs);
+        }
         // Some kernels mount no device that is open for writing.
         let mut file = File::open(&path).map_err(Error::file(&path))?;
         // A killed driver may have left its change of the marker in the page cache.

@@ -38,6 +38,13 @@ pub enum Error {
     StillMounted(PathBuf),
     #[error("the device has failed, so stop all its users and mount the volume again: {0}")]
     Failed(String),
+    #[error("the volume is attached for a virtual machine that migrates: stop that one first")]
+    Migrates,
+    #[error(
+        "/dev is only a copy, in which new devices do not appear: mount a devtmpfs there, as \
+         --mount-dev of nbd-csi and nbd-attach does"
+    )]
+    NoDevtmpfs,
     #[error("{program} failed: {reason}")]
     Program { program: String, code: Option<i32>, reason: String },
     #[error("cannot use {}: {cause}", .path.display())]
@@ -53,6 +60,14 @@ impl Error {
             self,
             Self::NoManager | Self::Attach(NoManager | Busy(_) | Dial(Refused(_) | Unavailable(_)))
         )
+    }
+
+    /// The cluster's reason, if it has refused a writer.
+    pub fn refusal(&self) -> Option<&str> {
+        match self {
+            Self::Attach(nbd_attach::Error::Dial(DialError::Refused(reason))) => Some(reason),
+            _ => None,
+        }
     }
 
     pub(crate) fn file(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Self {

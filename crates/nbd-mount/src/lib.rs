@@ -1,11 +1,12 @@
 //! Attaches, formats, mounts and grows volumes, for `nbdctl`, the CSI driver and the Docker plugin.
 //!
-//! Drivers store nothing. The kernel's devices, the mount table and the volume's content say how
+//! Calls store nothing. The kernel's devices, the mount table and the volume's content say how
 //! far a call has come, so each call can be repeated after a kill. All calls block their thread.
 //! The caller runs one call for each volume at a time, see [`Busy`].
 //!
 //! - `mounter`: the calls for mounts. `devices`: those for devices. `bind`: further mount points.
 //! - `directories`: the mounts of `nbdctl mount`. [`image`]: those of `nbdctl repo mount`.
+//! - `migration`: raw devices that pass between machines. `trim`: frees deleted files' space.
 //! - `format`: decides whether a volume may be formatted. `blank`: asks the cluster for that.
 //! - `file_system`: what differs between ext4 and XFS.
 //! - `disk`: an open device, and the programs that work on it.
@@ -23,9 +24,11 @@ mod file_system;
 mod format;
 pub mod image;
 mod limits;
+mod migration;
 mod mounter;
 pub mod mounts;
 mod socket;
+mod trim;
 
 pub use busy::{Busy, Guard};
 pub use devices::{Attached, Flags, Mounter};

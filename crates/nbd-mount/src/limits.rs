@@ -18,3 +18,11 @@ pub(crate) const FIRST_DEVICE: u32 = 128;
 
 /// The delay between attempts to attach. It is small beside the writer timeout of 30 s.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// A trim covers at least this much in a step, and has at most this many steps. An unmount waits
+/// for one step. Old XFS trims each free extent that a step touches, so more steps repeat work.
+pub(crate) const TRIM_STEP_BYTES_MIN: u64 = 1 << 30;
+pub(crate) const TRIM_STEPS_MAX: u64 = 64;
+
+/// The pause after each step of a trim, in which a waiting unmount gets its turn.
+pub(crate) const TRIM_PAUSE: Duration = Duration::from_millis(100);

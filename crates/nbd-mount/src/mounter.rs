@@ -116,8 +116,15 @@ impl Mounter {
     pub fn grow(&self, volume: &str) -> Result<u64, Error> {
         let mut size = Err(Error::NotAttached);
         for attached in self.devices(volume)? {
-            let attached = attached.unless_failed(None)?;
-            size = Ok(self.grow_device(attached.device)?);
+            let working = attached.clone().unless_failed(None);
+            let grown = working.and_then(|it| self.grow_device(it.device));
+            // The device that a virtual machine has left must not keep its new one from growing.
+            let has_left = |error: &Error| attached.has_failed() || error.refusal().is_some();
+            if attached.is_migratable() && grown.as_ref().is_err_and(has_left) {
+                size = size.or(grown);
+                continue;
+            }
+            size = Ok(grown?);
             if writable_mount(&attached)?.is_some() {
                 grow_file_system(&attached, &Disk::lock(attached.device.to_string())?)?;
             }
@@ -178,6 +185,8 @@ impl Mounter {
             if self.volume_of(device)?.is_some_and(|owner| owner != volume) {
                 return Err(Error::Occupied(mount.point));
             }
+            // A step of a trim keeps the mount busy.
+            let _point = self.points.lock(&mount.point.to_string_lossy());
             mount.remove()?;
         }
         Ok(())
@@ -189,7 +198,7 @@ fn grow_file_system(attached: &Attached, disk: &Disk) -> Result<(), Error> {
     Superblock::parse(&disk.read(0)?).ok_or(Error::UnknownData)?.grow(disk, &mount.point)
 }
 
-fn writable_mount(attached: &Attached) -> Result<Option<Mount>, Error> {
+pub(crate) fn writable_mount(attached: &Attached) -> Result<Option<Mount>, Error> {
     let mut own = mounts::all()?.into_iter().filter(|it| it.device() == Some(attached.device));
     Ok(own.find(|mount| !mount.is_raw() && !mount.is_read_only()))
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::path::Path;
 
 use neli::consts::nl::NlmF;
 use neli::consts::socket::NlFamily;
@@ -64,6 +65,10 @@ impl Netlink {
         match call(&socket, CONTROL, GET_FAMILY, vec![raw(FAMILY_NAME, b"nbd\0")?]) {
             Ok(Some(family)) => Ok(Self { socket, family }),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ if Path::new("/sys/module/nbd").exists() => Err(io::Error::other(
+                "it answers only in the machine's own network namespace: give this container the \
+                 host's network; a host that is itself a container, as in kind or k3d, cannot work",
+            )),
             _ => Err(io::Error::other("the module is not loaded (`modprobe nbd` as root)")),
         }
     }

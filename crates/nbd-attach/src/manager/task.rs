@@ -8,6 +8,7 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Instant;
 
+use nbd_model::writer::TAKEN_OVER;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
@@ -94,7 +95,14 @@ impl Task {
                 self.while_current(forget).await
             }
             End::Failed(reason) => {
-                error!(%reason, "device ended: unmount it, detach it and attach the volume again");
+                if reason == TAKEN_OVER {
+                    info!("device ended: another host has taken over the volume");
+                } else {
+                    error!(
+                        %reason,
+                        "device ended: unmount it, detach it and attach the volume again"
+                    );
+                }
                 self.record.failure = Some(reason);
                 self.while_current(fail).await
             }
@@ -180,6 +188,9 @@ impl Task {
         let previous = link.as_ref().map(|link| link.server.as_str());
         let session = match target.dial(Claim::Resume, previous, self.watchdog.timeout()).await {
             Ok(session) => session,
+            Err(DialError::Refused(reason)) if reason == TAKEN_OVER => {
+                return Err(End::Failed(reason));
+            }
             Err(error @ (DialError::Refused(_) | DialError::NoVolume)) => {
                 return Err(End::Failed(error.to_string()));
             }

@@ -4,6 +4,7 @@ use std::io::{self, Read as _};
 use std::net::Shutdown;
 use std::sync::{Arc, Mutex};
 
+use nbd_model::writer::TAKEN_OVER;
 use nbd_proto::constants::option_reply::{ACK, ERR_PLATFORM, ERR_POLICY, ERR_UNKNOWN, INFO};
 use nbd_proto::constants::{OPTION_REPLY_MAGIC, option};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -25,6 +26,8 @@ pub(super) enum Answer {
     OnlyResumes,
     /// Refuses new writers, as if the last one always resumed first.
     Held,
+    /// Another writer has taken the volume.
+    TakenOver,
     Refuse(u32),
     /// Describes the volume, but refuses `NBD_OPT_GO`.
     RefuseSession(u32),
@@ -127,6 +130,7 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
             Answer::Refuse(error) | Answer::RefuseSession(error) => Err(error),
             Answer::Old { creates } if creates || name == "vol" => Ok((name, SIZE)),
             Answer::Old { .. } => Err(ERR_UNKNOWN),
+            Answer::TakenOver => Err(ERR_POLICY),
             Answer::Silent => continue,
         };
         let description = match answer {
@@ -143,6 +147,9 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
                 reply(asked, ACK, &[]),
             ]
             .concat(),
+            Err(error) if matches!(answer, Answer::TakenOver) => {
+                reply(asked, error, TAKEN_OVER.as_bytes())
+            }
             Err(error) => reply(asked, error, &[]),
         };
         if asked == option::GO && offer.is_ok() {

@@ -19,8 +19,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use nbd_api::CreateVolume;
 use nbd_attach::{
-    AttachOptions, Device, DialError, Error, Growth, Machine, STATE_DIRECTORY, SYS_BLOCK, Target,
-    WriterFile, WriterId, risks,
+    AttachOptions, Device, DialError, Error, Growth, Machine, Migration, STATE_DIRECTORY,
+    SYS_BLOCK, Target, WriterFile, WriterId, risks,
 };
 use nbd_copy::volume_ref::{self, Existence, NBD_HINT, VolumeRef};
 use nbd_copy::{ControlApi, NbdServers};
@@ -38,6 +38,9 @@ use crate::nbd_address::{self, NbdServer, block_on};
 
 /// Block sizes that every kernel supports: powers of two up to the smallest page size.
 const BLOCK_SIZES: [u64; 4] = [512, 1024, 2048, 4096];
+
+/// The flags that make no device with a writer ID, or that end an earlier writer.
+const NOT_WITH_MIGRATION: [&str; 5] = ["read_only", "writer_file", "connections", "print", "grow"];
 
 /// How long to wait at least for the volume's shard to elect a leader.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -110,6 +113,15 @@ pub(crate) struct AttachArgs {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["connections", "print"])]
     writer_file: Option<PathBuf>,
 
+    /// Let another host follow this writer with --incoming, for a live migration.
+    #[arg(long, conflicts_with_all = NOT_WITH_MIGRATION)]
+    migratable: bool,
+
+    /// Follow a migratable writer. The device reads at once, and its first write takes the volume
+    /// from that writer. The device is itself migratable.
+    #[arg(long, conflicts_with_all = NOT_WITH_MIGRATION, conflicts_with = "create")]
+    incoming: bool,
+
     /// How long to wait for a server, or for another writer to lose the volume.
     #[arg(long, default_value = "0s", value_name = "TIME")]
     retry_for: HumanDuration,
@@ -129,6 +141,14 @@ pub(crate) struct AttachArgs {
 }
 
 impl AttachArgs {
+    const fn migration(&self) -> Migration {
+        match (self.incoming, self.migratable) {
+            (true, _) => Migration::Incoming,
+            (false, true) => Migration::Migratable,
+            (false, false) => Migration::Off,
+        }
+    }
+
     /// After a power failure, the control API can answer long before the replicas do.
     fn leader_timeout(&self) -> Duration {
         LEADER_TIMEOUT.max(self.retry_for.get())
@@ -175,6 +195,10 @@ async fn attach_volume(
     api_flags: &ApiFlags,
 ) -> Result<(), Failure> {
     check_size(args, volume, args.size.map(ByteSize::bytes))?;
+    let migrates = args.migration() != Migration::Off;
+    if migrates {
+        check_migration(volume)?;
+    }
     let api_flags = NbdServer::complete(&args.nbd, api_flags)?;
     let tls = Settings::load(&api_flags)?.tls.map(std::path::absolute).transpose();
     let tls = tls.context("find the TLS directory")?;
@@ -201,6 +225,14 @@ async fn attach_volume(
     };
     risks::warnings(Path::new(risks::PROC)).iter().for_each(|warning| warn(warning));
     println!("{} is {device}", human::name(volume.as_str()));
+    if migrates {
+        if args.incoming {
+            println!("its first write takes the volume from the present writer");
+        }
+        println!("give it to the virtual machine with cache=none, and do not mount it");
+        println!("to detach it: nbdctl detach {device}");
+        return Ok(());
+    }
     if snapshot.is_some() {
         println!("to mount an ext4 file system in it: mount -o ro,noload {device} /mnt");
     }
@@ -209,6 +241,18 @@ async fn attach_volume(
     }
     println!("to detach it: umount /mnt && nbdctl detach {device}");
     Ok(())
+}
+
+/// Refuses what cannot migrate. A device of `nbd-client` would be a shared writer.
+fn check_migration(volume: &ExportName) -> Result<(), Failure> {
+    let name = human::name(volume.as_str());
+    if volume.as_str().contains('@') {
+        return Err(Failure::usage(format!(
+            "{name} cannot migrate: --migratable and --incoming need a volume, not a snapshot"
+        )));
+    }
+    let refuse = |blocker| Err(Failure::new(FAILED, format!("cannot attach {name}: {blocker}")));
+    kernel_blocker().map_or(Ok(()), refuse)
 }
 
 /// Makes a device that can be reconnected. Returns `None` if the cluster or the kernel is too old.
@@ -229,6 +273,7 @@ async fn attach_directly(
         servers: args.nbd.iter().map(ToString::to_string).collect(),
         follows_cluster: args.follows_cluster,
         tls,
+        migration: args.migration(),
     };
     let (device, block_size, retry_for) = (args.device, args.block_size, args.retry_for.get());
     let machine = args.state.machine();
@@ -240,10 +285,15 @@ async fn attach_directly(
             Ok(Some(device))
         }
         Err(why @ (Error::OldKernel | Error::Dial(DialError::Unsupported(_))))
-            if args.writer_file.is_none() =>
+            if args.writer_file.is_none() && args.migration() == Migration::Off =>
         {
             warn(&format!("{why}; using nbd-client, whose device ends with its load balancer"));
             Ok(None)
+        }
+        // The usual hints advise a fence, which would stop the running virtual machine.
+        Err(error @ Error::Dial(DialError::Refused(_))) if args.incoming => {
+            Err(Failure::new(CONFLICT, error.to_string())
+                .hint("--incoming follows only writers that were attached with --migratable"))
         }
         Err(error) => Err(error.into()),
     }
@@ -355,13 +405,27 @@ impl From<Error> for Failure {
 mod tests {
     use super::*;
 
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: AttachArgs,
+    }
+
+    #[test]
+    fn only_a_new_single_writer_can_migrate() {
+        for flag in ["--migratable", "--incoming"] {
+            let parse =
+                |other| <Line as clap::Parser>::try_parse_from(["attach", "v", flag, other]);
+            assert!(parse("--block-size=4096").is_ok());
+            assert_eq!(parse("--create").is_ok(), flag == "--migratable");
+            for other in ["--read-only", "--writer-file=f", "--connections=1", "--print"] {
+                assert!(parse(other).is_err(), "{flag} {other}");
+            }
+        }
+    }
+
     #[test]
     fn retry_for_extends_the_wait_for_a_leader() {
-        #[derive(clap::Parser)]
-        struct Line {
-            #[command(flatten)]
-            args: AttachArgs,
-        }
         for (flag, seconds) in [("--retry-for=0s", 60), ("--retry-for=5m", 300)] {
             let Line { args } = clap::Parser::parse_from(["attach", "vol1", flag]);
             assert_eq!(args.leader_timeout(), Duration::from_secs(seconds));

@@ -172,6 +172,7 @@ impl Args {
             snapshot: snapshot.map(|snapshot| snapshot.id().to_owned()),
             servers: nbd.iter().map(ToString::to_string).collect(),
             follows_cluster,
+            migration: nbd_attach::Migration::Off,
             tls,
         })
     }

@@ -82,6 +82,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         snapshot: None,
         servers: vec![server.to_string()],
         follows_cluster: false,
+        migration: nbd_attach::Migration::Off,
         tls,
     };
     let disk = Disk {

@@ -67,6 +67,7 @@ impl Device {
             snapshot: None,
             servers: vec![endpoint(server, NBD).to_string()],
             follows_cluster: false,
+            migration: nbd_attach::Migration::Off,
             tls: None,
         };
         target.first_session(Some(&mut WriterFile::open(file)?), TIMEOUT, TIMEOUT).await?;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use nbd_attach::{Listed, State, risks};
+use nbd_attach::{Listed, Migration, State, risks};
 use serde_json::{Value, json};
 
 use super::{NO_MANAGER, StateFlag, warn};
@@ -76,6 +76,7 @@ fn object(listed: &Listed) -> Value {
         "writer_id": target.filter(|target| !target.read_only).map(|target| target.writer_id),
         "servers": target.map(|target| target.current_servers()),
         "tls": target.map(|target| target.tls.is_some()),
+        "migratable": target.map(|target| target.migration != Migration::Off),
         "state": state,
         "detail": detail,
     })

@@ -92,6 +92,7 @@ mod tests {
             snapshot: None,
             servers: Vec::new(),
             follows_cluster: false,
+            migration: nbd_attach::Migration::Off,
             tls: None,
         };
         let path = r#"/srv/50%i "a" $b\"#;

@@ -64,6 +64,26 @@ on_a
 nbdctl attach "$NBD_EXPORT" --device "$DEV"
 holds b1
 
+step "an incoming device takes the volume from a migratable one with its first write"
+refuses 64 snapshot nbdctl attach "$NBD_EXPORT@monday" --incoming
+refuses 3 migratable nbdctl attach "$NBD_EXPORT" --incoming
+nbdctl detach "$DEV"
+nbdctl attach "$NBD_EXPORT" --device "$DEV" --migratable
+on_b
+nbdctl attach "$NBD_EXPORT" --device "$DEV" --incoming
+on_a
+write source
+on_b
+holds source
+write target
+on_a
+if write stale 2> /tmp/late.log; then die "the source has written after the target"; fi
+wait_for has_state "failed.*taken over"
+nbdctl detach "$DEV"
+nbdctl attach "$NBD_EXPORT" --device "$DEV" --incoming
+holds target
+write back
+
 step "a forced detach ends requests that wait"
 mark kill-0
 wait_for has_state reconnecting
