@@ -6,10 +6,12 @@
 //!
 //! - [`program`]: flags, and the socket. `calls`: runs each call on its own thread.
 //! - `identity`, `controller`, `node`: the three services.
+//! - `http`: the states of the devices, for `nbd-kube` and for alerts.
 //! - `request`, `parameters`: checks of the input. `status`: the code for each error.
 
 mod calls;
 mod controller;
+mod http;
 mod identity;
 mod limits;
 mod node;

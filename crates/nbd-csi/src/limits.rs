@@ -31,3 +31,16 @@ pub(crate) const ANCESTORS_TO_WAIT: usize = CHAIN_BRANCHES_MAX - 3;
 
 /// How long a stop waits for running calls. Kubernetes kills a container after 30 s.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long the first mount waits for another writer. Only a failed call gives the pod an event.
+/// A pod that simply moves has left its old machine by then.
+pub(crate) const FIRST_REFUSAL_AFTER: Duration = Duration::from_secs(15);
+
+/// How long after a refusal a mount counts as its repetition. The kubelet pauses for up to 122 s.
+pub(crate) const REFUSAL_MEMORY: Duration = Duration::from_secs(300);
+
+/// The longest pause between searches for file systems whose trim is due. A search is local.
+pub(crate) const TRIM_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The pause between attempts to get the HTTP port. Each failure logs a line.
+pub(crate) const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(10);

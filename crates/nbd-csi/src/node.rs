@@ -2,15 +2,19 @@
 //!
 //! The driver needs no attacher in Kubernetes, because the cluster admits only one writer.
 
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use nbd_api::device::machine_mark;
 use nbd_attach::State;
 use nbd_mount::mounts::{self, Mount};
 use nbd_mount::{Busy, Error, MountOptions, Mounter};
+use parking_lot::Mutex;
 use tonic::{Code, Result, Status};
 
 use crate::calls::lock;
+use crate::limits::{FIRST_REFUSAL_AFTER, REFUSAL_MEMORY};
 use crate::request::{Access, Sizes, required};
 use crate::status::of_mount;
 use crate::v1::node_service_capability::{Rpc, rpc};
@@ -19,15 +23,27 @@ use crate::v1::{self, VolumeCondition, VolumeUsage};
 
 #[derive(Debug)]
 pub(crate) struct Node {
-    id: String,
-    mounter: Mounter,
+    pub(crate) id: String,
+    pub(crate) mounter: Mounter,
     retry_for: Duration,
+    topology: Option<v1::Topology>,
     busy: Busy,
+    /// The mount points without a working device that are being measured.
+    measuring: Busy,
+    /// When the cluster last refused each volume.
+    refused_at: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Node {
-    pub(crate) fn new(id: String, mounter: Mounter, retry_for: Duration) -> Self {
-        Self { id, mounter, retry_for, busy: Busy::default() }
+    pub(crate) fn new(
+        id: String,
+        mounter: Mounter,
+        retry_for: Duration,
+        topology: Option<v1::Topology>,
+    ) -> Self {
+        let mounter = mounter.with_mark(machine_mark(&id));
+        let (busy, measuring) = (Busy::default(), Busy::default());
+        Self { id, mounter, retry_for, topology, busy, measuring, refused_at: Mutex::default() }
     }
 
     pub(crate) fn capabilities(
@@ -46,7 +62,10 @@ impl Node {
     }
 
     pub(crate) fn info(&self, _: &v1::NodeGetInfoRequest) -> Result<v1::NodeGetInfoResponse> {
-        Ok(v1::NodeGetInfoResponse { node_id: self.id.clone() })
+        Ok(v1::NodeGetInfoResponse {
+            node_id: self.id.clone(),
+            accessible_topology: self.topology.clone(),
+        })
     }
 
     pub(crate) fn stage(
@@ -56,13 +75,53 @@ impl Node {
         let volume = required("volume_id", &request.volume_id)?;
         let path = absolute("staging_target_path", &request.staging_target_path)?;
         let access = Access::parse(request.volume_capability.as_ref(), Code::FailedPrecondition)?;
+        access.check_context(&request.volume_context, Code::FailedPrecondition)?;
         let _lock = lock(&self.busy, volume)?;
-        self.prepare(volume, path, &access).map_err(of_mount(volume))?;
+        self.prepare(volume, path, &access).map_err(|error| self.explain(volume, error))?;
         Ok(v1::NodeStageVolumeResponse {})
     }
 
+    /// Reports the first refusal early. Repeated calls wait, so the kubelet's pauses stay short.
     fn prepare(&self, volume: &str, path: &Path, access: &Access<'_>) -> Result<(), Error> {
-        let (read_only, retry_for) = (access.read_only, self.retry_for);
+        self.refused_at.lock().retain(|_, time| time.elapsed() < REFUSAL_MEMORY);
+        let is_repeated = self.refused_at.lock().remove(volume).is_some();
+        let waits_on =
+            |error: &Error| error.is_temporary() && (is_repeated || error.refusal().is_none());
+        let started_at = Instant::now();
+        let mut result = self.attach(volume, path, access, self.retry_for.min(FIRST_REFUSAL_AFTER));
+        if result.as_ref().is_err_and(waits_on)
+            && let Some(rest) = self.retry_for.checked_sub(started_at.elapsed())
+        {
+            result = self.attach(volume, path, access, rest);
+        }
+        if result.as_ref().is_err_and(|error| error.refusal().is_some()) {
+            self.refused_at.lock().insert(volume.to_owned(), Instant::now());
+        }
+        result
+    }
+
+    /// Says what to do if the old pod of a failed volume keeps a new one from starting.
+    fn explain(&self, volume: &str, error: Error) -> Status {
+        if let Error::StillMounted(point) = &error
+            && let Ok(Some((mount, attached))) = self.mounter.mounted_at(volume, point)
+            && let Some(reason) = attached.failure(Some(&mount))
+        {
+            return Status::failed_precondition(format!(
+                "volume {volume:?} has failed: delete its old pods on this machine, so that it can \
+                 be mounted again; {error}; the cause was: {reason}"
+            ));
+        }
+        of_mount(volume)(error)
+    }
+
+    fn attach(
+        &self,
+        volume: &str,
+        path: &Path,
+        access: &Access<'_>,
+        retry_for: Duration,
+    ) -> Result<(), Error> {
+        let read_only = access.read_only;
         if let Some(file_system) = access.file_system {
             let flags = access.mount_flags.to_vec();
             let options = MountOptions { file_system, read_only, flags, retry_for };
@@ -70,6 +129,7 @@ impl Node {
         }
         match mounts::at(path)? {
             Some(mount) => Err(Error::Occupied(mount.point)),
+            None if access.is_migratable => self.mounter.attach_migratable(volume, retry_for),
             None => self.mounter.attach(volume, read_only, retry_for).map(drop),
         }
     }
@@ -92,15 +152,20 @@ impl Node {
         let volume = required("volume_id", &request.volume_id)?;
         let target = absolute("target_path", &request.target_path)?;
         let access = Access::parse(request.volume_capability.as_ref(), Code::FailedPrecondition)?;
+        access.check_context(&request.volume_context, Code::FailedPrecondition)?;
         let staging = absolute("staging_target_path", &request.staging_target_path)
             .map_err(|status| Status::failed_precondition(status.message()))?;
         let _lock = lock(&self.busy, volume)?;
         if !access.is_shared {
-            self.check_alone(volume, staging, target).map_err(of_mount(volume))?;
+            self.check_alone(volume, staging, target)
+                .map_err(|error| self.explain(volume, error))?;
         }
         let read_only = request.readonly || access.read_only;
         let bind = || match access.file_system {
             Some(_) => self.mounter.bind(volume, staging, target, read_only),
+            None if access.is_migratable && !read_only => {
+                self.mounter.bind_migratable(volume, target, self.retry_for)
+            }
             None => self.mounter.bind_device(volume, target, read_only),
         };
         let published = match bind() {
@@ -110,7 +175,7 @@ impl Node {
             }
             bound => bound,
         };
-        published.map_err(of_mount(volume))?;
+        published.map_err(|error| self.explain(volume, error))?;
         Ok(v1::NodePublishVolumeResponse {})
     }
 
@@ -152,16 +217,15 @@ impl Node {
         };
         let failed = attached.failure(Some(&mount)).map(|reason| State::Failed { reason });
         let (size, condition) = (attached.size, condition(failed.unwrap_or(attached.state)));
-        let usage = if mount.is_raw() || condition.abnormal {
+        let usage = if mount.is_raw() {
             vec![usage(Unit::Bytes, [size, 0, size])]
+        } else if condition.abnormal {
+            // The numbers are in memory, but some versions of XFS first wait for pending I/O. So
+            // only one thread asks. Missing numbers do less harm than wrong ones.
+            let alone = self.measuring.try_lock(path);
+            alone.and_then(|_alone| measure(path).ok()).unwrap_or_default()
         } else {
-            let failed = |error| Status::internal(format!("cannot measure {path}: {error}"));
-            let found = rustix::fs::statvfs(path).map_err(failed)?;
-            let blocks = [found.f_blocks, found.f_bavail, found.f_bfree];
-            vec![
-                usage(Unit::Bytes, blocks.map(|count| count.saturating_mul(found.f_frsize))),
-                usage(Unit::Inodes, [found.f_files, found.f_ffree, found.f_ffree]),
-            ]
+            measure(path)?
         };
         Ok(v1::NodeGetVolumeStatsResponse { usage, volume_condition: Some(condition) })
     }
@@ -197,6 +261,16 @@ fn not_at(volume: &str, path: &str) -> Status {
     Status::not_found(format!("volume {volume:?} is not mounted at {path}"))
 }
 
+fn measure(path: &str) -> Result<Vec<VolumeUsage>> {
+    let failed = |error| Status::internal(format!("cannot measure {path}: {error}"));
+    let found = rustix::fs::statvfs(path).map_err(failed)?;
+    let blocks = [found.f_blocks, found.f_bavail, found.f_bfree];
+    Ok(vec![
+        usage(Unit::Bytes, blocks.map(|count| count.saturating_mul(found.f_frsize))),
+        usage(Unit::Inodes, [found.f_files, found.f_ffree, found.f_ffree]),
+    ])
+}
+
 fn usage(unit: Unit, [total, available, free]: [u64; 3]) -> VolumeUsage {
     let counts = [total, available, total.saturating_sub(free)];
     let [total, available, used] = counts.map(u64::cast_signed);
@@ -204,11 +278,13 @@ fn usage(unit: Unit, [total, available, free]: [u64; 3]) -> VolumeUsage {
 }
 
 fn condition(state: State) -> VolumeCondition {
-    let abnormal = !matches!(state, State::Connected { .. });
+    let is_taken_over = state.is_taken_over();
+    let abnormal = !is_taken_over && !matches!(state, State::Connected { .. });
     let message = match state {
         State::Connected { server } => format!("connected to {server}"),
         State::Reconnecting { last_error: Some(error) } => format!("requests wait: {error}"),
         State::Reconnecting { last_error: None } => "requests wait for a connection".to_owned(),
+        State::Failed { reason } if is_taken_over => reason,
         State::Failed { reason } => format!("requests fail until the pods are replaced: {reason}"),
         State::Unmanaged => "nothing reconnects the device".to_owned(),
     };

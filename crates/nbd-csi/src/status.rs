@@ -4,6 +4,7 @@
 
 use nbd_api::ProblemType;
 use nbd_attach::DialError;
+use nbd_model::writer::SINGLE_WRITER_START;
 use tonic::{Code, Status};
 
 pub(crate) fn of_api(error: nbd_api_client::Error) -> Status {
@@ -29,6 +30,18 @@ pub(crate) fn of_mount(volume: &str) -> impl Fn(nbd_mount::Error) -> Status {
     use nbd_attach::Error as Attach;
     use nbd_mount::Error;
     move |error| {
+        // The cluster's own advice is meant for users of `nbdctl attach`.
+        if let Some(detail) = error.refusal().and_then(|it| it.strip_prefix(SINGLE_WRITER_START)) {
+            let advice = match detail.split_once(';') {
+                Some((absence, _)) => format!("{absence}; its right ends after the writer timeout"),
+                None => "stop the pod that uses the claim there; `kubectl describe pvc` names the \
+                         pod, and `nbdctl session list` the machine"
+                    .to_owned(),
+            };
+            return Status::failed_precondition(format!(
+                "volume {volume:?} waits for its writer on another machine: {advice}"
+            ));
+        }
         let code = match &error {
             Error::Attach(Attach::Dial(DialError::NoVolume)) => Code::NotFound,
             Error::NoManager
@@ -93,6 +106,18 @@ mod tests {
         ] {
             let status = status_after(reply);
             assert_eq!(status.code(), Code::Unavailable, "{status}");
+        }
+    }
+
+    #[test]
+    fn a_pod_that_waits_for_another_machine_gets_advice_for_kubernetes() {
+        for (detail, part) in [
+            ("detach that client, or attach VOLUME@ro", "kubectl describe pvc"),
+            ("10.0.0.7 does not answer, but may return; attach VOLUME@ro", "10.0.0.7"),
+        ] {
+            let status =
+                of_mount("db")(DialError::Refused([SINGLE_WRITER_START, detail].concat()).into());
+            assert!(status.message().contains(part) && !status.message().contains('@'), "{status}");
         }
     }
 

@@ -36,3 +36,12 @@ fn each_node_call_can_be_repeated_after_a_kill_at_each_step() {
     let (host, ca) = Host::with_tls();
     run(rig, host, include_str!("../scenarios/csi-kills.sh"), &[&ca.client("driver")]);
 }
+
+#[test]
+fn claims_are_trimmed_reported_and_passed_between_machines() {
+    let Some(rig) = rig() else { return };
+    let moves: u32 = std::env::var("CINDERBLOCK_MOVES").map_or(3, |it| it.parse().unwrap());
+    let care = include_str!("../scenarios/csi-care.sh");
+    let migration = include_str!("../scenarios/csi-migration.sh");
+    run(rig, Host::start(&[]), &format!("MOVES={moves}\n{care}{migration}"), &[]);
+}

@@ -6,11 +6,11 @@ MIB=$((1 << 20))
 
 on() { NODE=/run/$1; export NBD_ATTACH_STATE_DIR=$NODE/devices; }
 
-# start_driver [FLAG...]
+# start_driver [FLAG...]: runs it through the program WRAPPER, if that is set.
 start_driver() {
     : > "/tmp/driver-${NODE##*/}.log"
-    nbdctl service nbd-csi --endpoint "unix://$NODE/csi.sock" --controller --node-id "${NODE##*/}" \
-        "$@" &>> "/tmp/driver-${NODE##*/}.log" &
+    "${WRAPPER:-env}" nbdctl service nbd-csi --endpoint "unix://$NODE/csi.sock" --controller \
+        --node-id "${NODE##*/}" "$@" &>> "/tmp/driver-${NODE##*/}.log" &
     DRIVER[$NODE]=$!
     wait_for grep -q started "/tmp/driver-${NODE##*/}.log"
 }
@@ -35,6 +35,11 @@ use() {
     local kind="mount { fs_type: '$1' mount_flags: 'nosuid' }"
     if [ "$1" = block ]; then kind="block {}"; fi
     ACCESS="{ $kind access_mode { mode: ${2:-SINGLE_NODE_MULTI_WRITER} } }"
+    CLASS='' CONTEXT=''
+    if [ "${2:-}" = MULTI_NODE_MULTI_WRITER ]; then
+        local pair="{ key: 'migratable' value: 'true' }"
+        CLASS="parameters $pair" CONTEXT="volume_context $pair"
+    fi
 }
 id_of() { echo "volume_id: 'kubernetes/$1'"; }
 staged() { echo "$(id_of "$1") staging_target_path: '$NODE/$1/globalmount'"; }
@@ -43,14 +48,15 @@ range() { echo "capacity_range { required_bytes: $(($1 * MIB)) }"; }
 # create NAME MIB [SOURCE]
 create() {
     local source=${3:+"volume_content_source { $3 }"}
-    call Controller/CreateVolume "name: '$1' $(range "$2") volume_capabilities $ACCESS $source"
+    call Controller/CreateVolume \
+        "name: '$1' $(range "$2") volume_capabilities $ACCESS $CLASS $source"
 }
-stage() { call Node/NodeStageVolume "$(staged "$1") volume_capability $ACCESS"; }
+stage() { call Node/NodeStageVolume "$(staged "$1") volume_capability $ACCESS $CONTEXT"; }
 unstage() { call Node/NodeUnstageVolume "$(staged "$1")"; }
 # publish NAME PATH [READ_ONLY]
 publish() {
     call Node/NodePublishVolume \
-        "$(staged "$1") target_path: '$2' volume_capability $ACCESS readonly: ${3:-false}"
+        "$(staged "$1") target_path: '$2' volume_capability $ACCESS $CONTEXT readonly: ${3:-false}"
 }
 unpublish() { call Node/NodeUnpublishVolume "$(id_of "$1") target_path: '$2'"; }
 # grow NAME MIB PATH

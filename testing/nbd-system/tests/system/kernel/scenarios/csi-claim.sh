@@ -79,7 +79,7 @@ step "the next pod gets a new mount after the file system has stopped"
 publish xfs $P/xfs
 xfs_io -x -c shutdown $P/xfs
 has_stats xfs $P/xfs "stopped the file system"
-for _ in 1 2; do failed_precondition "still mounted" publish xfs $P/second; done
+for _ in 1 2; do failed_precondition "has failed: delete" publish xfs $P/second; done
 unpublish xfs $P/xfs
 publish xfs $P/second
 cmp /tmp/data $P/second/data
@@ -135,14 +135,14 @@ use ext4
 mark freeze-0
 dd if=/dev/zero of=$P/db/data bs=4k count=1 conv=notrunc oflag=direct 2> /tmp/late.log &
 late=$!
-timed "stage after the loss of a machine" stage db
+timed "stage after the loss of a machine" wait_for stage db
 mark thaw-0
 if wait $late; then die "the lost machine has written"; fi
 cmp /tmp/data /run/b/db/globalmount/data
 unstage db
 on a
 wait_for has_stats db $P/db "requests fail"
-failed_precondition "still mounted" publish db $P/second
+failed_precondition "has failed: delete" publish db $P/second
 unpublish db $P/db
 publish db $P/second
 cmp /tmp/data $P/second/data
