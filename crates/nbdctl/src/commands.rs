@@ -10,6 +10,7 @@
 //! - `repo` works on a repository of backups, or gives it to the cluster.
 //! - `job` lets the cluster make backups on a schedule.
 //! - `qemu_disk` prints the settings of a disk for a virtual machine.
+//! - `qemu_migrate` prepares these disks for a live migration.
 //! - `events` and `df` show what has happened, and what uses the space.
 //! - `balancer` lists the load balancers.
 //! - `notify` manages the receivers that are told of problems.
@@ -55,6 +56,7 @@ pub(crate) mod probe;
 pub(crate) mod program;
 pub(crate) mod project;
 pub(crate) mod qemu_disk;
+pub(crate) mod qemu_migrate;
 pub(crate) mod recover;
 pub(crate) mod replica;
 pub(crate) mod repo;

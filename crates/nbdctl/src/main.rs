@@ -43,8 +43,8 @@ use self::commands::program::Service;
 use self::commands::{
     aliases, attach, backup, balancer, ca, cluster, completions, df, events, export, health,
     import, internal, invite, job, mirror, mount, node, notify, operation, probe, program, project,
-    qemu_disk, recover, replica, repo, restore, session, setup, shard, snapshot, support_bundle,
-    tls, token, top, up, volume,
+    qemu_disk, qemu_migrate, recover, replica, repo, restore, session, setup, shard, snapshot,
+    support_bundle, tls, token, top, up, volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -138,6 +138,9 @@ enum Command {
     /// Print the options with which qemu or libvirt uses a volume as a disk.
     #[command(after_help = qemu_disk::HELP)]
     QemuDisk(qemu_disk::Args),
+    /// Prepare libvirt's XML of a virtual machine for a live migration.
+    #[command(after_help = qemu_migrate::HELP)]
+    QemuMigrate,
     /// Keep a standby copy of a volume in another cluster.
     Mirror(Box<mirror::Args>),
     /// Copy an image into a volume.
@@ -268,6 +271,7 @@ fn main() -> ExitCode {
         Command::Umount(args) => mount::umount::run(&args, &api_flags),
         Command::Devices(args) => attach::list(&args, &api_flags),
         Command::QemuDisk(args) => qemu_disk::run(args, &api_flags),
+        Command::QemuMigrate => qemu_migrate::run(&api_flags),
         Command::Mirror(args) => mirror::run(&args, &api_flags),
         Command::Import(args) => import::run(*args, &api_flags),
         Command::Export(args) => export::run(*args, &api_flags),

@@ -4,15 +4,16 @@
 //! has lost its volume cannot overwrite the data of the next writer.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context as _;
-use nbd_attach::{Target, WriterId};
+use nbd_attach::{DialError, Error, Migration, Target, WriterId};
 use nbd_copy::volume_ref;
 use nbd_proto::ExportName;
 use nbd_service::{HostPort, HumanDuration, stderr};
 
 use crate::api::{ApiFlags, Settings};
-use crate::failure::Failure;
+use crate::failure::{CONFLICT, Failure};
 use crate::nbd_address::{NbdServer, block_on};
 use crate::output::CommandContext;
 use crate::shell;
@@ -20,10 +21,11 @@ use crate::shell;
 pub(crate) const HELP: &str = "\
 Each call makes a new writer ID, and the output of earlier calls stops working. Give the output to
 only one virtual machine. The exit code is 2 if the volume is missing, and 3 if it has a writer.
+With --incoming, a running machine keeps the volume until the new one writes.
 
 Examples:
   disk=$(nbdctl qemu-disk vm1 --nbd lb.example) && eval \"qemu-system-x86_64 -m 2G $disk\"
-  nbdctl qemu-disk vm1-data --libvirt --target vdb > disk.xml";
+  nbdctl qemu-disk vm1-data --libvirt --migratable --target vdb > disk.xml";
 
 /// Flags of `nbdctl qemu-disk`.
 #[derive(Debug, clap::Args)]
@@ -34,6 +36,15 @@ pub(crate) struct Args {
     /// Print a disk element for libvirt, in place of options for qemu.
     #[arg(long)]
     libvirt: bool,
+
+    /// Let the virtual machine move to another host while it runs.
+    #[arg(long)]
+    migratable: bool,
+
+    /// Print the disk for the target of a live migration. Its first write takes the volume from a
+    /// migratable writer. The disk is itself migratable.
+    #[arg(long)]
+    incoming: bool,
 
     /// The NBD address of a load balancer. Of a list, qemu gets the first that answers. Default:
     /// `nbd` of the configuration file, else 127.0.0.1:10809.
@@ -83,18 +94,23 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         servers: vec![server.to_string()],
         follows_cluster: false,
         migration: nbd_attach::Migration::Off,
+        migration: match (args.incoming, args.migratable) {
+            (true, _) => Migration::Incoming,
+            (false, true) => Migration::Migratable,
+            (false, false) => Migration::Off,
+        },
         tls,
     };
     let disk = Disk {
         name: &args.target,
         server,
-        export: &format!("{}@single:{},resume", target.volume, target.writer_id),
+        export: &export_name(&target),
         tls: target.tls.as_deref(),
         reconnect_seconds: args.reconnect_delay,
     };
     // An error in the text must come first, because the new writer ID ends the old one.
     let text = if args.libvirt { disk.xml()? } else { disk.options()? };
-    block_on(target.register_writer(args.retry_for.get()))??;
+    register(&target, args.retry_for.get())?;
     if servers.len() > 1 {
         stderr::print_line(&format!("warning: qemu takes one address, so it uses only {server}"));
     }
@@ -103,6 +119,22 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         stderr::print_line(&format!("set nbd_tls_x509_cert_dir in libvirt's qemu.conf to {tls}"));
     }
     out.print(&text)
+}
+
+/// The name under which qemu attaches, once the writer ID is registered.
+pub(super) fn export_name(target: &Target) -> String {
+    format!("{}@single:{},resume", target.volume, target.writer_id)
+}
+
+pub(super) fn register(target: &Target, retry_for: Duration) -> Result<(), Failure> {
+    block_on(target.register_writer(retry_for))?.map_err(|error| match error {
+        // The usual hints advise a fence, which would stop the running virtual machine.
+        Error::Dial(DialError::Refused(_)) if target.migration == Migration::Incoming => {
+            Failure::new(CONFLICT, error.to_string())
+                .hint("restart the virtual machine once with `nbdctl qemu-disk --migratable`")
+        }
+        _ => error.into(),
+    })
 }
 
 impl Disk<'_> {
@@ -157,7 +189,7 @@ fn option_value(text: &str) -> String {
 }
 
 /// The value of an attribute, in printable ASCII.
-fn xml_value(text: &str) -> Result<String, Failure> {
+pub(super) fn xml_value(text: &str) -> Result<String, Failure> {
     let escape = |c: char| match c {
         ' '..='~' if !"&<>'\"".contains(c) => Ok(c.to_string()),
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(format!("&#{};", u32::from(c))),
