@@ -1,5 +1,7 @@
 //! Readers and single writers: `@ro`, `@single` and `@single:ID`.
 
+mod queue;
+
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::thread;

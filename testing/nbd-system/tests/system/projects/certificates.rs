@@ -199,3 +199,17 @@ fn rules_hold_on_both_sides_of_a_split() {
         wait_until("the end of the session", || client.read(0, 512).is_err());
     }
 }
+
+#[test]
+fn an_incoming_writer_needs_the_permission_to_write() {
+    let site = Site::start();
+    let export = |id: u8, mode| format!("shop/db@single:{id:032x},{mode}");
+    site.run("shop", "volume create shop/db --label cinderblock/access/billing=read");
+    let mut source = site.attach("web", &export(1, "migratable")).unwrap();
+    site.attach("alice", &export(2, "incoming")).unwrap_err();
+    site.run("shop", "volume grant shop/db billing --write");
+    let mut target = site.attach("alice", &export(2, "incoming")).unwrap();
+    site.run("shop", "volume revoke shop/db billing");
+    target.write(0, b"two").unwrap_err();
+    source.write(0, b"one").unwrap();
+}
