@@ -39,6 +39,7 @@ def parse_arguments() -> argparse.Namespace:
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("list", help="list the scenarios")
     commands.add_parser("qemu", help="print the command for QEMU, and unpack it if it is missing")
+    commands.add_parser("libvirt", help="unpack libvirt and QEMU, and print their directory")
     prepare = commands.add_parser("prepare", help="fill the cache with all that a run needs")
     run = commands.add_parser("run", help="boot the guest and run one scenario")
     for command in (prepare, run):
@@ -94,6 +95,9 @@ def main() -> int:
         check_support()
         if arguments.command == "qemu":
             print(shlex.join(engines.host_program("tcg")))
+            return 0
+        if arguments.command == "libvirt":
+            print(engines.unpacked("libvirt", engines.LIBVIRT_PACKAGES + engines.QEMU_PACKAGES))
             return 0
         directory = image.prepare(arguments.packages.replace(",", " ").split())
         engine = engines.choose(arguments.engine, directory)

@@ -20,6 +20,9 @@ from .packages import Apt
 # An unpacked program uses the C library of the host.
 EXCLUDED = r"libc6|libc-bin|libcrypt1|debconf|dpkg|adduser|perl.*|passwd|acl"
 
+QEMU_PACKAGES = ["qemu-system-x86", "seabios", "ipxe-qemu"]
+LIBVIRT_PACKAGES = ["libvirt-daemon", "libvirt-daemon-driver-qemu", "libvirt-clients"]
+
 KVM_PROBE_S = 12
 NETWORK_START_S = 30
 MTU_MAX = 65520
@@ -37,21 +40,26 @@ class Machine:
         return MTU_MAX if (self.image / "uml-version").read_text().startswith("6.1.") else 1500
 
 
-def host_program(engine: str) -> list[str]:
-    """Returns the command for slirp4netns or QEMU. Unpacks the program if the host lacks it."""
-    if engine == "uml":
-        name, packages = "slirp4netns", ["slirp4netns"]
-    else:
-        name, packages = "qemu-system-x86_64", ["qemu-system-x86", "seabios", "ipxe-qemu"]
-    if shutil.which(name):
-        return [name]
+def unpacked(name: str, packages: list[str]) -> Path:
+    """Returns a /usr with these packages. Installing QEMU could remove a newer qemu-img."""
 
     def unpack(directory: Path) -> None:
         apt = Apt(directory / "apt")
         apt.unpack(apt.with_dependencies(packages, EXCLUDED), directory / "root")
         shutil.rmtree(apt.directory)
 
-    usr = cached(name, unpack) / "root/usr"
+    return cached(name, unpack) / "root/usr"
+
+
+def host_program(engine: str) -> list[str]:
+    """Returns the command for slirp4netns or QEMU. Unpacks the program if the host lacks it."""
+    if engine == "uml":
+        name, packages = "slirp4netns", ["slirp4netns"]
+    else:
+        name, packages = "qemu-system-x86_64", QEMU_PACKAGES
+    if shutil.which(name):
+        return [name]
+    usr = unpacked(name, packages)
     libraries = usr / "lib/x86_64-linux-gnu"
     command = ["env", f"LD_LIBRARY_PATH={libraries}", f"QEMU_MODULE_DIR={libraries}/qemu"]
     command.append(f"{usr}/bin/{name}")

@@ -10,12 +10,14 @@
 //! - [`install`]: the packages, away from the checkout.
 //!
 //! [`garage`] is the S3 server for the tests and the benchmark of backups.
+//! [`libvirt`] has the hosts between which a virtual machine migrates.
 //! [`receivers`] has the servers that get notifications.
 
 pub mod chaos;
 pub mod compose;
 pub mod garage;
 pub mod install;
+pub mod libvirt;
 pub mod operations;
 pub mod receivers;
 mod subprocess;

@@ -4,6 +4,7 @@
 
 mod ext4;
 mod fio;
+mod migration;
 mod multi_conn;
 mod nbdcopy;
 mod nbdinfo;

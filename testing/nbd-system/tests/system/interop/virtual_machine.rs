@@ -28,6 +28,7 @@ mod long {
     use std::path::{Path, PathBuf};
     use std::process::{Child, Stdio};
 
+    use nbd_system::libvirt::guest;
     use nbd_testkit::nbd_ca::{Mode, Policy};
     use nbd_testkit::tools::skip;
     use nbd_testkit::{TestCa, checkout, require_tools, wait_until, without_settings};
@@ -36,22 +37,6 @@ mod long {
 
     /// A name that needs escapes for qemu and for the shell.
     const VOLUME: &str = "it's a,$vm";
-
-    /// A boot sector that counts, and writes itself to the second sector. An error ends it.
-    const GUEST: [&[u8]; 9] = [
-        &[0xff, 0x06, 0x00, 0x7d], // inc word [0x7d00]
-        &[0xb8, 0x01, 0x03],       // mov ax, 0x301: write one sector
-        &[0xbb, 0x00, 0x7c],       // mov bx, 0x7c00: from this address
-        &[0xb9, 0x02, 0x00],       // mov cx, 2: to the second sector
-        &[0xba, 0x80, 0x00],       // mov dx, 0x80: of the first disk
-        &[0xcd, 0x13],             // int 0x13
-        &[0x72, 0xfe],             // jc to itself
-        &[0xfb, 0xf4],             // sti, hlt: wait for the timer
-        &[0xeb, 0xe8],             // jmp to the start
-    ];
-
-    /// Where the guest's counter is in the volume.
-    const COUNTER_OFFSET: u64 = 512 + 0x100;
 
     #[test]
     fn a_guest_outlasts_its_load_balancer_and_stops_at_a_fence() {
@@ -75,12 +60,9 @@ mod long {
             Qemu::start(&program, &disk, cluster.directory())
         };
         run(&["volume", "create", VOLUME, "--size=16MiB"]);
-        let mut installer = cluster.node().connect(VOLUME).unwrap();
-        installer.write(0, &GUEST.concat()).unwrap();
-        installer.write(510, &[0x55, 0xaa]).unwrap();
-        installer.disconnect().unwrap();
+        guest::install(cluster.node().connect(VOLUME).unwrap()).unwrap();
         let mut reader = cluster.node().connect(&format!("{VOLUME}@ro")).unwrap();
-        let mut counter = || reader.read(COUNTER_OFFSET, 2).unwrap();
+        let mut counter = || guest::counter(&mut reader).unwrap();
         let mut wait_for_writes = || {
             // The first change may be from a write that was in flight.
             for _ in 0..2 {
