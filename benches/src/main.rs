@@ -13,6 +13,7 @@
 //! [`shares`] checks the bounds of limits and fair shares, and [`backup`] those of backups.
 //! [`growth`] measures a join and a repair, and [`scale`] what more nodes gain.
 //! [`pgbench`] runs a database through a real kernel.
+//! [`migration`] checks the bounds of a live migration.
 
 mod backup;
 mod bounds;
@@ -28,6 +29,7 @@ mod first_build;
 mod growth;
 mod idle;
 mod memory;
+mod migration;
 mod pgbench;
 mod restart;
 mod rounds;
@@ -113,6 +115,8 @@ enum Measurement {
     Shares(shares::Args),
     /// Backups and standby copies, against their bounds.
     Backup(backup::Args),
+    /// The live migration of a virtual machine, against its bounds.
+    Migration(migration::Args),
     /// I/O rates and CPU use of two `nbdctl` programs, side by side.
     Versus(versus::Args),
     /// Wall time and CPU time of the first build of two commits.
@@ -146,6 +150,7 @@ fn main() -> Result<()> {
         Some(Measurement::Snapshots(args)) => snapshots::run(&args, &paths),
         Some(Measurement::Shares(args)) => shares::run(&args, &paths),
         Some(Measurement::Backup(args)) => backup::run(&args, &paths),
+        Some(Measurement::Migration(args)) => migration::run(&args, &paths),
         Some(Measurement::Versus(args)) => versus::run(&args, &paths),
         Some(Measurement::FirstBuild(args)) => first_build::run(&args, &paths),
     }
