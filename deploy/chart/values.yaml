@@ -1,4 +1,8 @@
-# docs/KUBERNETES.md explains how to install, grow, update and remove a release.
+# docs/KUBERNETES.md explains how to install, grow, update and remove a release. It also says which
+# installations count as new.
+#
+# These workloads take nodeSelector, tolerations, resources and podAnnotations: cluster.replica,
+# cluster.balancer, cluster.control, driver, driver.controller, kube and backup.
 
 image:
   # Required, such as registry.example/cinderblock. The driver's image has the suffix "-node".
@@ -8,11 +12,13 @@ image:
   # The names of Secrets for the registry.
   pullSecrets: []
 
-# A Secret that you create. Its key `tokens` is the token file of the control API. Its key `token`
-# is the token of one admin, for the driver and for backups.
+# Its key `tokens` is the token file of the control API. Its key `token` is the token of one admin,
+# for the driver and for backups. With cluster.enabled, nbd-kube creates the Secret if it is missing.
 tokenSecret: cinderblock-tokens
 
-# Gives each process the Secret cinderblock-tls-NAME, which you create with `nbdctl ca`.
+# auto   nbd-kube creates a CA, and issues and renews all certificates; use it for a new cluster
+# true   you create the Secrets cinderblock-tls-NAME with `nbdctl ca`
+# false  each pod can attach each volume
 tls: false
 
 cluster:
@@ -33,6 +39,9 @@ cluster:
   storageClass: ""
   # The size of a node's claim; fixed for each node. It does not limit a directory.
   size: 100Gi
+  # The space that each node leaves free, such as 20% or 10GiB. Default: 20% for the default path in a
+  # new installation, and else 256MiB.
+  spaceReserve: ""
   # A fixed cluster IP for the Service `nbd`. With TLS, the certificates must name it.
   serviceIP: ""
   # If set, only these CIDR ranges reach the load balancers. They must cover all machines.
@@ -41,6 +50,7 @@ cluster:
   force: false
   # Variables of docs/CONFIGURATION.md for all pods of the cluster, such as NBD_READ_MODE.
   env: {}
+  # For all workloads, in addition to their own. The driver's node pods use only driver.tolerations.
   tolerations: []
   replica:
     resources:
@@ -66,8 +76,21 @@ driver:
   kubeletDir: /var/lib/kubelet
   # The machines that can mount volumes.
   nodeSelector: {kubernetes.io/os: linux}
+  tolerations: [{operator: Exists}]
+  # Keeps the pods of new volumes on machines with the driver. Default: true in a new installation,
+  # once nodeSelector excludes Linux machines.
+  # topology: true
+  # How often mounted claims return the space of deleted files; 0s is never. Default: 24h in a new
+  # installation, and else 0s.
+  trimInterval: ""
+  # The port on each machine for metrics and the states of devices.
+  httpPort: 9819
+  controller: {}
+  # The resources of each sidecar. Default: small requests.
+  sidecarResources: {}
   # Keys of a class: default, reclaimPolicy, mountOptions, and the driver's parameters, as in
   #   slow: {parameters: {iops: 500, bandwidth: 20MiB, csi.storage.k8s.io/fstype: xfs}}
+  #   machines: {parameters: {migratable: true}}
   storageClasses:
     cinderblock: {default: false}
   sidecars:
@@ -75,6 +98,29 @@ driver:
     resizer: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
     snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
     registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
+
+# The service nbd-kube. No I/O depends on it.
+kube:
+  enabled: true
+  # Replaces pods whose machine is lost, or whose volume has failed. Default: true in a new
+  # installation. The value false turns off all deletions, fences and evictions, also updateNodes.
+  # deletePods: true
+  # A machine counts as lost once it has not been ready for this long.
+  lostAfter: 45s
+  # Restarts outdated nodes, one at a time.
+  updateNodes: true
+  # Keeps a NetworkPolicy that lets only the machines and our pods reach the load balancers.
+  networkPolicy: false
+
+monitoring:
+  # Adds a PodMonitor and alerts for the Prometheus operator, and a dashboard for Grafana's sidecar.
+  enabled: false
+  # The labels by which they select these objects, such as {release: prometheus}.
+  labels: {}
+
+console:
+  # If host is set, an Ingress serves the web console. tlsSecret has the certificate of the host.
+  ingress: {host: "", className: "", tlsSecret: "", annotations: {}}
 
 backup:
   # s3://BUCKET/PREFIX, after `nbdctl repo init`. If it is set, a CronJob makes backups.
@@ -89,3 +135,9 @@ backup:
   resources:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 1Gi}
+
+restore:
+  # Each new name starts one Job, nbd-restore-NAME, with the settings of `backup`.
+  name: ""
+  # More arguments of `nbdctl restore`, such as ["--label=kubernetes/namespace=shop"].
+  args: []

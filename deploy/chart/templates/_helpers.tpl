@@ -16,7 +16,7 @@ imagePullSecrets: [{{ range .Values.image.pullSecrets }}{name: {{ quote . }}}, {
 
 {{/* The URL of the control API. */}}
 {{- define "cinderblock.server" }}
-{{- $own := printf "%s://nbd-control.%s.svc:8080" (ternary "https" "http" .Values.tls) .Release.Namespace }}
+{{- $own := printf "%s://nbd-control.%s.svc:8080" (empty .Values.tls | ternary "http" "https") .Release.Namespace }}
 {{- .Values.driver.server | default $own }}
 {{- end }}
 

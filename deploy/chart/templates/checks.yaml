@@ -3,7 +3,7 @@
 {{- $driver := .Values.driver }}
 
 {{- if not .Values.image.repository }}
-  {{- fail "image.repository is empty: push the images to a registry, and name them there" }}
+  {{- fail "image.repository is empty: run `cargo xtask dist --push REGISTRY` and install the chart from there, or name your images" }}
 {{- end }}
 {{- if not (or $cluster.enabled $driver.enabled) }}
   {{- fail "there is nothing to install: set cluster.enabled or driver.enabled" }}
@@ -13,6 +13,29 @@
 {{- end }}
 {{- if not (or $cluster.enabled (and $driver.server $driver.nbd)) }}
   {{- fail "the driver has no cluster: set driver.server and driver.nbd" }}
+{{- end }}
+{{- with include "cinderblock.settings" . | fromJson }}
+  {{- if and .issuesCertificates (not .createsSecrets) }}
+    {{- fail "tls=auto needs cluster.enabled and kube.enabled: set both, or create the Secrets and set tls=true" }}
+  {{- end }}
+  {{- if and .keepsPolicy (not .createsSecrets) }}
+    {{- fail "kube.networkPolicy needs cluster.enabled and kube.enabled: set both, or remove it" }}
+  {{- end }}
+{{- end }}
+{{- if and ((.Values.console).ingress).host (not $cluster.enabled) }}
+  {{- fail "this release has no console: remove console.ingress, or set cluster.enabled" }}
+{{- end }}
+{{- if and $cluster.spaceReserve (hasKey ($cluster.env | default dict) "NBD_SPACE_RESERVE") }}
+  {{- fail "the reserve is set twice: remove cluster.spaceReserve or cluster.env.NBD_SPACE_RESERVE" }}
+{{- end }}
+{{- if (.Values.restore).name }}
+  {{- if not (.Values.backup).repository }}
+    {{- fail "the restore has no repository: set backup.repository" }}
+  {{- end }}
+  {{- /* A rollback or Argo CD can create a deleted Job again. That must not destroy newer data. */}}
+  {{- if has "--overwrite" (.Values.restore.args | default list) }}
+    {{- fail "the Job must not overwrite volumes: use --as in restore.args, or run `nbdctl volume restore --overwrite`" }}
+  {{- end }}
 {{- end }}
 
 {{- /* Forgotten values must not stop nodes, which may be the majority of a shard. */}}
@@ -29,6 +52,9 @@
 {{- end }}
 
 {{- if $cluster.enabled }}
+  {{- if not $cluster.nodes }}
+    {{- fail (print "cluster.nodes is empty: check these values, and pass them with --values\n" (include "cinderblock.suggestion" .)) }}
+  {{- end }}
   {{- $nodes := include "cinderblock.nodes" . | fromJson }}
   {{- range include "cinderblock.founders" . | fromJsonArray }}
     {{- if not (or (hasKey $nodes .) $cluster.id) }}

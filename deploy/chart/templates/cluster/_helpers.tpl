@@ -21,6 +21,7 @@ connection, as in `helm template`. Each machine then counts as a zone, and none 
       "hasUnknownMachine" (and $machine $zones (not (hasKey $zones $machine)))
       "zone" (coalesce $node.zone (get $zones $machine) $machine)
       "path" ($node.path | default (printf "/var/lib/cinderblock/%s/%s" $.Release.Namespace $name) | clean)
+      "hasDefaultPath" (not (or $node.path $cluster.storageClass))
       "size" ($node.size | default $cluster.size)) }}
   {{- end }}
 {{- end }}
@@ -48,19 +49,16 @@ annotations:
 automountServiceAccountToken: false
 enableServiceLinks: false
 priorityClassName: system-cluster-critical
-tolerations: {{ toJson .Values.cluster.tolerations }}
 {{ include "cinderblock.pullSecrets" . }}
 {{- end }}
 
 {{/*
 What all their containers share. It ends within `env`. A change of these variables replaces the
-pods, unlike a change of a ConfigMap. No probe uses /health, which fails everywhere without a majority.
+pods, unlike a change of a ConfigMap.
 */}}
 {{- define "cinderblock.container" -}}
 image: {{ include "cinderblock.image" (list . "") }}
-startupProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 2, failureThreshold: 150}
-livenessProbe: {httpGet: {path: /livez, port: http}, timeoutSeconds: 5, failureThreshold: 6}
-readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 2, timeoutSeconds: 3}
+{{ include "cinderblock.probes" . }}
 envFrom:
   - configMapRef: {name: cinderblock-shards}
   - configMapRef: {name: cinderblock-settings}
@@ -82,4 +80,62 @@ topologySpreadConstraints:
     whenUnsatisfiable: ScheduleAnyway
     labelSelector:
       matchLabels: { {{- include "cinderblock.labels" . -}} }
+{{- end }}
+
+{{/*
+Also forbids that one machine gets all pods of a Deployment. Takes the root, the program and its
+values. Any two machines satisfy this rule, so a full, drained or lost third one blocks no update.
+*/}}
+{{- define "cinderblock.spreadStrictly" }}
+{{- $values := last . }}
+{{- $machines := dict }}
+{{- range include "cinderblock.nodes" (first .) | fromJson }}
+  {{- $_ := set $machines (.machine | default .zone) true }}
+{{- end }}
+{{- $isPinned := hasKey ($values.nodeSelector | default dict) "kubernetes.io/hostname" }}
+{{- include "cinderblock.spread" (index . 1) }}
+    matchLabelKeys: [pod-template-hash]
+  {{- if and (gt (len $machines) 1) (gt (int $values.count) 1) (not $isPinned) }}
+  - topologyKey: kubernetes.io/hostname
+    maxSkew: {{ sub $values.count 1 }}
+    minDomains: 2
+    whenUnsatisfiable: DoNotSchedule
+    labelSelector:
+      matchLabels: { {{- include "cinderblock.labels" (index . 1) -}} }
+    matchLabelKeys: [pod-template-hash]
+  {{- end }}
+{{- end }}
+
+{{/* Values for a first installation, with a node on each usable machine. */}}
+{{- define "cinderblock.suggestion" }}
+{{- $first := dict }}
+{{- $machines := list }}
+{{- range (lookup "v1" "Node" "" "").items }}
+  {{- $labels := .metadata.labels | default dict }}
+  {{- $machine := get $labels "kubernetes.io/hostname" }}
+  {{- $isUsable := and $machine (eq (get $labels "kubernetes.io/os") "linux") (not .spec.unschedulable) }}
+  {{- range .spec.taints }}
+    {{- /* A new machine is not ready for a moment. */}}
+    {{- $isUsable = and $isUsable (or (eq .effect "PreferNoSchedule") (eq .key "node.kubernetes.io/not-ready")) }}
+  {{- end }}
+  {{- if $isUsable }}
+    {{- $machines = append $machines $machine }}
+    {{- $_ := merge $first (dict (get $labels $.Values.cluster.zoneLabel | default $machine) $machine) }}
+  {{- end }}
+{{- end }}
+{{- /* The first three nodes hold all data at first, so they get different zones. */}}
+{{- $machines = concat (values $first | sortAlpha) $machines | uniq | default (list "MACHINE-1" "MACHINE-2" "MACHINE-3") }}
+tls: auto
+cluster:
+  {{- $isTrial := lt (len $machines) 3 }}
+  {{- if $isTrial }}
+  # Only for a trial: fewer than three machines have Linux and no taint.
+  {{- $machines = slice (concat $machines $machines $machines) 0 3 }}
+  {{- else if and $first (lt (len $first) 3) }}
+  zoneLabel: kubernetes.io/hostname
+  {{- end }}
+  nodes:
+    {{- range $index, $machine := $machines }}
+    nbd-{{ add1 $index }}: {machine: {{ quote $machine }}{{ if $isTrial }}, zone: trial-{{ add1 $index }}{{ end }}}
+    {{- end }}
 {{- end }}

@@ -34,10 +34,12 @@ spec:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
   minReadySeconds: 5
   template:
-    metadata: {labels: *labels}
+    {{- include "cinderblock.podMetadata" .Values.cluster.balancer | nindent 4 }}
     spec:
       {{- include "cinderblock.pod" . | nindent 6 }}
-      {{- include "cinderblock.spread" "nbd-lb" | nindent 6 }}
+      serviceAccountName: {{ include "cinderblock.account" (list . "privileged") }}
+      {{- include "cinderblock.placement" (dict "root" . "values" .Values.cluster.balancer "seconds" 30) | nindent 6 }}
+      {{- include "cinderblock.spreadStrictly" (list . "nbd-lb" .Values.cluster.balancer) | nindent 6 }}
       # The sum of preStop, --drain-deadline, --shutdown-deadline and a margin.
       terminationGracePeriodSeconds: 45
       # SYS_RESOURCE prevents a deadlock on machines that mount volumes. Only root can get it.

@@ -1,4 +1,5 @@
 {{- if .Values.cluster.enabled }}
+{{- $hasCa := (include "cinderblock.settings" . | fromJson).issuesCertificates }}
 {{- $labels := include "cinderblock.labels" "nbd-control" }}
 apiVersion: v1
 kind: Service
@@ -30,10 +31,12 @@ spec:
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
   template:
-    metadata: {labels: *labels}
+    {{- include "cinderblock.podMetadata" .Values.cluster.control | nindent 4 }}
     spec:
       {{- include "cinderblock.pod" . | nindent 6 }}
-      {{- include "cinderblock.spread" "nbd-control" | nindent 6 }}
+      serviceAccountName: {{ include "cinderblock.account" (list . "nonroot") }}
+      {{- include "cinderblock.placement" (dict "root" . "values" .Values.cluster.control "seconds" 30) | nindent 6 }}
+      {{- include "cinderblock.spreadStrictly" (list . "nbd-control" .Values.cluster.control) | nindent 6 }}
       securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
       containers:
         - name: nbd-control
@@ -42,6 +45,9 @@ spec:
             - {name: NBD_CONTROL_SEALING_KEY, value: /sealing/key}
             - {name: NBD_CONTROL_STATE_DIR, value: /state}
             - {name: NBD_CONTROL_NBD, value: "nbd.{{ .Release.Namespace }}.svc:10809"}
+            {{- if $hasCa }}
+            - {name: NBD_CONTROL_CA, value: /ca}
+            {{- end }}
             # For `kubectl exec deployment/nbd-control -- nbdctl ...`.
             - {name: NBDCTL_SERVER, value: "localhost:8080"}
             - {name: NBDCTL_NBD, value: nbd.{{ .Release.Namespace }}.svc}
@@ -62,7 +68,13 @@ spec:
             {{- if .Values.tls }}
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- end }}
+            {{- if $hasCa }}
+            - {name: ca, mountPath: /ca/ca, readOnly: true}
+            {{- end }}
       volumes:
+        {{- if $hasCa }}
+        - {name: ca, secret: {secretName: cinderblock-ca, defaultMode: 0440}}
+        {{- end }}
         - {name: tokens, secret: {secretName: {{ quote .Values.tokenSecret }}, defaultMode: 0440}}
         - name: sealing
           secret: {secretName: cinderblock-sealing, defaultMode: 0440, optional: true}

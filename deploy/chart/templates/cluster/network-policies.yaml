@@ -30,3 +30,12 @@ spec:
         {{- end }}
 {{- end }}
 {{- end }}
+{{- if (.Values.kube).networkPolicy }}
+---
+# It owns the policy that nbd-kube keeps. Kubernetes thus deletes that policy with this object.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: nbd-machines
+  labels: {app.kubernetes.io/part-of: cinderblock}
+{{- end }}

@@ -1,5 +1,7 @@
 {{- if .Values.cluster.enabled }}
 {{- $cluster := .Values.cluster }}
+{{- $settings := include "cinderblock.settings" . | fromJson }}
+{{- $account := include "cinderblock.account" (list . "privileged") }}
 {{- $nodes := include "cinderblock.nodes" . | fromJson }}
 {{- $labels := include "cinderblock.labels" "nbd-replica" }}
 # Any two nodes can share a shard. maxUnavailable would overlook a StatefulSet that has no pod.
@@ -37,24 +39,31 @@ metadata:
 spec:
   serviceName: {{ $name }}
   replicas: 1
-  # update-replicas.sh restarts the pods. Rolling updates would stop all nodes at once.
+  # nbd-kube or update-replicas.sh restarts the pods. Rolling updates would stop all nodes at once.
   updateStrategy: {type: OnDelete}
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector: {matchLabels: *labels}
   template:
-    metadata: {labels: *labels}
+    {{- include "cinderblock.podMetadata" $cluster.replica | nindent 4 }}
     spec:
       {{- include "cinderblock.pod" $ | nindent 6 }}
-      {{- if $node.machine }}
-      nodeSelector: {kubernetes.io/hostname: {{ quote $node.machine }}}
-      {{- else }}
-      nodeSelector: { {{- quote $cluster.zoneLabel }}: {{ quote $node.zone }}}
+      serviceAccountName: {{ $account }}
+      {{- $selector := dict "kubernetes.io/hostname" $node.machine }}
+      {{- if not $node.machine }}
+      {{- $selector = dict $cluster.zoneLabel $node.zone }}
       {{- include "cinderblock.spread" "nbd-replica" | nindent 6 }}
       {{- end }}
+      {{- include "cinderblock.placement" (dict "root" $ "values" $cluster.replica "selector" $selector) | nindent 6 }}
       terminationGracePeriodSeconds: 60
       # SYS_RESOURCE prevents a deadlock on machines that mount volumes. Only root can get it.
-      securityContext: {runAsUser: 0, runAsGroup: 0}
+      securityContext:
+        runAsUser: 0
+        runAsGroup: 0
+        {{- if not $cluster.storageClass }}
+        # The kubelet does not relabel a directory of the machine.
+        seLinuxOptions: {type: spc_t}
+        {{- end }}
       containers:
         - name: nbd-replica
           command:
@@ -72,6 +81,11 @@ spec:
             - --http-port=8080
             {{- end }}
           {{- include "cinderblock.container" $ | nindent 10 }}
+            {{- /* The kubelet evicts pods once less than 15 % of its disk is free. */}}
+            {{- $reserve := $cluster.spaceReserve | default (and $settings.isNew $node.hasDefaultPath "20%") }}
+            {{- if and $reserve (not (hasKey ($cluster.env | default dict) "NBD_SPACE_RESERVE")) }}
+            - {name: NBD_SPACE_RESERVE, value: {{ quote $reserve }}}
+            {{- end }}
           {{- include "cinderblock.confined" (list "SYS_RESOURCE") | nindent 10 }}
           resources: {{ toJson $cluster.replica.resources }}
           ports:

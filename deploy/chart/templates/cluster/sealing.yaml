@@ -1,7 +1,7 @@
 {{- /*
 The key for the secrets of repositories and receivers. A Secret of the operator stays as it is.
 Without a connection, as in `helm template`, `lookup` finds nothing. The chart then makes no Secret,
-because each run would replace the key.
+because each run would replace the key. nbd-kube creates it instead.
 */}}
 {{- if and .Values.cluster.enabled (lookup "v1" "Node" "" "") }}
 {{- $old := lookup "v1" "Secret" .Release.Namespace "cinderblock-sealing" }}

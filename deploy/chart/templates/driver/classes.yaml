@@ -24,7 +24,15 @@ reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
 {{- with $class.mountOptions }}
 mountOptions: {{ toJson . }}
 {{- end }}
-{{- with $class.parameters }}
+{{- /* `nbdctl volume manifest` needs the name. The parameters of an existing class cannot change. */}}
+{{- $parameters := merge dict ($class.parameters | default dict) }}
+{{- if and (ne $name "cinderblock") (include "cinderblock.settings" $ | fromJson).isNew (lookup "v1" "Namespace" "" "kube-system") }}
+  {{- $old := lookup "storage.k8s.io/v1" "StorageClass" "" $name }}
+  {{- if or (not $old) ($old.parameters).class }}
+    {{- $_ := merge $parameters (dict "class" $name) }}
+  {{- end }}
+{{- end }}
+{{- with $parameters }}
 parameters:
   {{- range $key, $value := . }}
   {{ $key }}: {{ include "cinderblock.text" $value }}

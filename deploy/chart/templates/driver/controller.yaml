@@ -1,10 +1,12 @@
 {{- if .Values.driver.enabled }}
+{{- $settings := include "cinderblock.settings" . | fromJson }}
+{{- $controller := .Values.driver.controller | default dict }}
 {{- /* The driver grows volumes in use, so the resizer need not watch all pods. */}}
 {{- $sidecars := dict
   "provisioner" (list "--extra-create-metadata" "--default-fstype=ext4")
   "resizer" (list "--handle-volume-inuse-error=false") }}
 {{- if .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}
-  {{- $_ := set $sidecars "snapshotter" list }}
+  {{- $_ := set $sidecars "snapshotter" (list "--extra-create-metadata") }}
 {{- end }}
 apiVersion: apps/v1
 kind: Deployment
@@ -13,22 +15,16 @@ metadata:
   labels: &labels { {{- include "cinderblock.labels" "nbd-csi-controller" -}} }
 spec:
   # Each sidecar elects its own leader. With two pods, two drivers would get calls for one volume.
-  replicas: 1
-  strategy: {type: Recreate}
+  {{- include "cinderblock.single" . | nindent 2 }}
   selector: {matchLabels: *labels}
   template:
-    metadata: {labels: *labels}
+    {{- include "cinderblock.podMetadata" $controller | nindent 4 }}
     spec:
       serviceAccountName: cinderblock-csi
       enableServiceLinks: false
       priorityClassName: system-cluster-critical
       {{- include "cinderblock.pullSecrets" . | nindent 6 }}
-      nodeSelector: {kubernetes.io/os: linux}
-      # By default, the pod would stay on a lost machine for 5 minutes.
-      tolerations:
-        {{- range list "not-ready" "unreachable" }}
-        - {key: node.kubernetes.io/{{ . }}, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
-        {{- end }}
+      {{- include "cinderblock.placement" (dict "root" . "values" $controller "seconds" 30) | nindent 6 }}
       # All containers have one user, because only its owner may use the socket.
       securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
       containers:
@@ -44,9 +40,12 @@ spec:
             {{- if .Values.tls }}
             - --tls=/tls
             {{- end }}
+          {{- if $settings.topology }}
+          env:
+            - {name: NBD_CSI_TOPOLOGY, value: "true"}
+          {{- end }}
           {{- include "cinderblock.confined" list | nindent 10 }}
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
+          {{- include "cinderblock.resources" $controller.resources | nindent 10 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: token, mountPath: /secret, readOnly: true}
@@ -64,8 +63,7 @@ spec:
             - {{ . }}
             {{- end }}
           {{- include "cinderblock.confined" list | nindent 10 }}
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
+          {{- include "cinderblock.resources" $.Values.driver.sidecarResources | nindent 10 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
         {{- end }}

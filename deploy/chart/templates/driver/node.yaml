@@ -1,15 +1,16 @@
 {{- if .Values.driver.enabled }}
+{{- $settings := include "cinderblock.settings" . | fromJson }}
 {{- $image := include "cinderblock.image" (list . "-node") }}
 {{- $kubelet := clean .Values.driver.kubeletDir }}
 {{- $plugin := print $kubelet "/plugins/cinderblock.csi" }}
 {{- /*
 With the IP of the Service, a device reconnects even without DNS. The kubelet knows that IP, but
-a certificate can name only a fixed one.
+a certificate of the operator can name only a fixed one.
 */}}
 {{- $servers := .Values.driver.nbd }}
 {{- if .Values.cluster.enabled }}
   {{- $servers = list (printf "nbd.%s.svc:10809" .Release.Namespace) }}
-  {{- with .Values.cluster.serviceIP | default (ternary "" "$(NBD_SERVICE_HOST)" .Values.tls) }}
+  {{- with .Values.cluster.serviceIP | default (or $settings.issuesCertificates (not .Values.tls) | ternary "$(NBD_SERVICE_HOST)" "") }}
     {{- $servers = append $servers (print . ":10809") }}
   {{- end }}
 {{- end }}
@@ -23,8 +24,9 @@ spec:
   # A version that crashes must not reach all machines.
   minReadySeconds: 10
   template:
-    metadata: {labels: *labels}
+    {{- include "cinderblock.podMetadata" .Values.driver | nindent 4 }}
     spec:
+      serviceAccountName: {{ include "cinderblock.account" (list . "privileged") }}
       automountServiceAccountToken: false
       # The connections of devices must outlast this pod.
       hostNetwork: true
@@ -32,7 +34,7 @@ spec:
       priorityClassName: system-node-critical
       {{- include "cinderblock.pullSecrets" . | nindent 6 }}
       nodeSelector: {{ toJson .Values.driver.nodeSelector }}
-      tolerations: [{operator: Exists}]
+      tolerations: {{ dig "tolerations" (list (dict "operator" "Exists")) .Values.driver | toJson }}
       # In an outage, processes that wait for a device cannot be killed. Without nbd-attach they
       # would wait forever, and so would the next pod. Otherwise the pod stops within seconds.
       terminationGracePeriodSeconds: 86400
@@ -51,6 +53,9 @@ spec:
           image: {{ $image }}
           command: [nbdctl, service, nbd-attach]
           args: [--state-dir=/run/cinderblock/csi, --log-format=json]
+          env:
+            # If the machine is a container, its /dev is a copy that gets no new devices.
+            - {name: NBD_MOUNT_DEV, value: "true"}
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 100m, memory: 64Mi}
@@ -71,9 +76,17 @@ spec:
             {{- end }}
           env:
             - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: HOST_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+            # An older image ignores these variables, but would refuse their flags. The pod declares
+            # no port, because a conflict with another pod would keep it from the machine.
+            - {name: NBD_CSI_HTTP, value: "$(HOST_IP):{{ $settings.driverPort }}"}
+            - {name: NBD_MOUNT_DEV, value: "true"}
+            - {name: NBD_CSI_TRIM_INTERVAL, value: {{ quote $settings.trimInterval }}}
+            {{- if $settings.topology }}
+            - {name: NBD_CSI_TOPOLOGY, value: "true"}
+            {{- end }}
           securityContext: {privileged: true}
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
+          {{- include "cinderblock.resources" .Values.driver.resources | nindent 10 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: kubelet, mountPath: {{ quote $kubelet }}, mountPropagation: Bidirectional}
@@ -92,8 +105,7 @@ spec:
             - {{ printf "--kubelet-registration-path=%s/csi.sock" $plugin | quote }}
           # SELinux keeps other containers from the socket of a privileged one.
           securityContext: {privileged: true}
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
+          {{- include "cinderblock.resources" .Values.driver.sidecarResources | nindent 10 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: registration, mountPath: /registration}
