@@ -194,9 +194,19 @@ impl Target {
     /// # Errors
     /// No server describes the volume.
     pub async fn is_last_writer(&self) -> Result<bool, DialError> {
+        Ok(self.place().await? == Place::Last)
+    }
+
+    /// Asks where this writer stands among the volume's writers, without a session.
+    ///
+    /// # Errors
+    /// No server describes the volume.
+    pub async fn place(&self) -> Result<Place, DialError> {
         let offer = self.race(Claim::Place, None, STALL_TIMEOUT).await?;
         offer.negotiation.abort().await;
-        Ok(offer.export.description.as_deref() == Some(Place::Last.as_str()))
+        let text = offer.export.description.as_deref();
+        let known = [Place::Last, Place::Followed, Place::Released, Place::TakenOver];
+        Ok(known.into_iter().find(|it| text == Some(it.as_str())).unwrap_or(Place::None))
     }
 
     fn classify(&self, error: ConnectError) -> DialError {

@@ -78,7 +78,7 @@ impl ManagedCluster {
     }
 
     /// Like [`Self::send`], but parses the reply.
-    pub(super) async fn ask<T: DeserializeOwned + Send + 'static>(
+    pub async fn ask<T: DeserializeOwned + Send + 'static>(
         &self,
         request: Request<T>,
     ) -> Result<T, Failure> {

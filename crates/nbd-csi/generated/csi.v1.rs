@@ -46,6 +46,7 @@ pub mod plugin_capability {
         pub enum Type {
             Unknown = 0,
             ControllerService = 1,
+            VolumeAccessibilityConstraints = 2,
         }
         impl Type {
             /// String value of the enum field names used in the ProtoBuf definition.
@@ -56,6 +57,9 @@ pub mod plugin_capability {
                 match self {
                     Self::Unknown => "UNKNOWN",
                     Self::ControllerService => "CONTROLLER_SERVICE",
+                    Self::VolumeAccessibilityConstraints => {
+                        "VOLUME_ACCESSIBILITY_CONSTRAINTS"
+                    }
                 }
             }
             /// Creates an enum from field names used in the ProtoBuf definition.
@@ -63,6 +67,9 @@ pub mod plugin_capability {
                 match value {
                     "UNKNOWN" => Some(Self::Unknown),
                     "CONTROLLER_SERVICE" => Some(Self::ControllerService),
+                    "VOLUME_ACCESSIBILITY_CONSTRAINTS" => {
+                        Some(Self::VolumeAccessibilityConstraints)
+                    }
                     _ => None,
                 }
             }
@@ -314,14 +321,34 @@ pub mod volume_content_source {
         Volume(VolumeSource),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Topology {
+    #[prost(map = "string, string", tag = "1")]
+    pub segments: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopologyRequirement {
+    #[prost(message, repeated, tag = "1")]
+    pub requisite: ::prost::alloc::vec::Vec<Topology>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Volume {
     #[prost(int64, tag = "1")]
     pub capacity_bytes: i64,
     #[prost(string, tag = "2")]
     pub volume_id: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "3")]
+    pub volume_context: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     #[prost(message, optional, tag = "4")]
     pub content_source: ::core::option::Option<VolumeContentSource>,
+    #[prost(message, repeated, tag = "5")]
+    pub accessible_topology: ::prost::alloc::vec::Vec<Topology>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateVolumeRequest {
@@ -338,13 +365,15 @@ pub struct CreateVolumeRequest {
     >,
     #[prost(message, optional, tag = "6")]
     pub volume_content_source: ::core::option::Option<VolumeContentSource>,
+    #[prost(message, optional, tag = "7")]
+    pub accessibility_requirements: ::core::option::Option<TopologyRequirement>,
     #[prost(map = "string, string", tag = "8")]
     pub mutable_parameters: ::std::collections::HashMap<
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateVolumeResponse {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
@@ -360,6 +389,11 @@ pub struct DeleteVolumeResponse {}
 pub struct ValidateVolumeCapabilitiesRequest {
     #[prost(string, tag = "1")]
     pub volume_id: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "2")]
+    pub volume_context: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     #[prost(message, repeated, tag = "3")]
     pub volume_capabilities: ::prost::alloc::vec::Vec<VolumeCapability>,
 }
@@ -376,6 +410,11 @@ pub struct ValidateVolumeCapabilitiesResponse {
 pub mod validate_volume_capabilities_response {
     #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct Confirmed {
+        #[prost(map = "string, string", tag = "1")]
+        pub volume_context: ::std::collections::HashMap<
+            ::prost::alloc::string::String,
+            ::prost::alloc::string::String,
+        >,
         #[prost(message, repeated, tag = "2")]
         pub volume_capabilities: ::prost::alloc::vec::Vec<super::VolumeCapability>,
     }
@@ -552,12 +591,14 @@ pub mod node_service_capability {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeGetInfoRequest {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeGetInfoResponse {
     #[prost(string, tag = "1")]
     pub node_id: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub accessible_topology: ::core::option::Option<Topology>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStageVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: ::prost::alloc::string::String,
@@ -565,6 +606,11 @@ pub struct NodeStageVolumeRequest {
     pub staging_target_path: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "4")]
     pub volume_capability: ::core::option::Option<VolumeCapability>,
+    #[prost(map = "string, string", tag = "6")]
+    pub volume_context: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeStageVolumeResponse {}
@@ -577,7 +623,7 @@ pub struct NodeUnstageVolumeRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeUnstageVolumeResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodePublishVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: ::prost::alloc::string::String,
@@ -589,6 +635,11 @@ pub struct NodePublishVolumeRequest {
     pub volume_capability: ::core::option::Option<VolumeCapability>,
     #[prost(bool, tag = "6")]
     pub readonly: bool,
+    #[prost(map = "string, string", tag = "8")]
+    pub volume_context: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodePublishVolumeResponse {}

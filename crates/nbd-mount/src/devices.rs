@@ -141,6 +141,14 @@ impl Mounter {
         Ok(listed.and_then(|listed| listed.target).map(|target| target.volume))
     }
 
+    /// Whether the device manager runs, and a server tells whether `volume` exists.
+    pub fn answers(&self, volume: &str) -> bool {
+        let size = self.new_target(volume, true).and_then(|it| Ok(block_on(it.size())??));
+        let is_down =
+            matches!(size, Err(Error::Attach(nbd_attach::Error::Dial(DialError::Unavailable(_)))));
+        !is_down && self.machine.has_manager() == Some(true)
+    }
+
     /// Attaches an existing volume as a raw device, unless it has one.
     ///
     /// # Errors

@@ -2027,7 +2027,8 @@ pub struct NotLeader {
 pub struct RunRequest {
     #[prost(message, optional, tag = "1")]
     pub target: ::core::option::Option<ShardTarget>,
-    /// An AddCounter, CreateVolume, OpenReader, OpenWriter, CloseSession or EndSessions command.
+    /// An AddCounter, CreateVolume, OpenReader, OpenWriter, QueueWriter, TakeOver, CloseSession or
+    /// EndSessions command.
     #[prost(bytes = "bytes", tag = "2")]
     pub command: ::prost::bytes::Bytes,
 }
@@ -2248,6 +2249,11 @@ pub struct WriterState {
     /// The id of the volume's branch; 0 if there is no such volume, and from earlier releases.
     #[prost(uint64, tag = "4")]
     pub branch: u64,
+    /// The stored forms of the holder's right and of the queue behind it. Empty from earlier releases.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub right: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub queue: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportWriterRequest {
@@ -4140,6 +4146,9 @@ pub struct SessionView {
     /// The writer ID of a single writer, as 32 hexadecimal digits. Empty if it has none.
     #[prost(string, tag = "9")]
     pub writer_id: ::prost::alloc::string::String,
+    /// The single writer waits behind others, and has not written yet.
+    #[prost(bool, tag = "10")]
+    pub waiting: bool,
 }
 /// A session's attachment at the shard's leader. Counters restart with each attachment.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4211,6 +4220,50 @@ pub struct FenceVolumeRequest {
     /// Id of the volume.
     #[prost(uint64, tag = "2")]
     pub volume: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FenceWriterRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Id of the volume.
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// 32 hexadecimal digits.
+    #[prost(string, tag = "3")]
+    pub writer_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWritersRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Id of the volume.
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWritersReply {
+    /// In the order of the queue.
+    #[prost(message, repeated, tag = "1")]
+    pub writers: ::prost::alloc::vec::Vec<WriterView>,
+}
+/// A single writer of a volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WriterView {
+    /// 32 hexadecimal digits. Empty if the writer has no ID.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The writer has not taken over yet.
+    #[prost(bool, tag = "2")]
+    pub waiting: bool,
+    /// An incoming writer may follow.
+    #[prost(bool, tag = "3")]
+    pub migratable: bool,
+    /// The writer keeps others out.
+    #[prost(bool, tag = "4")]
+    pub held: bool,
+    /// The writer is held, and its timeout has passed.
+    #[prost(bool, tag = "5")]
+    pub silent: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FenceVolumeReply {
@@ -5121,6 +5174,33 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::FenceVolumeReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/FenceVolume", request)
         }
+        /// Like FenceVolume, but ends only the writer with this ID. Earlier releases answer UNIMPLEMENTED.
+        pub fn fence_writer(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FenceWriterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FenceVolumeReply>, Status>> {
+            self.call_fence_writer(request.into_request())
+        }
+        fn call_fence_writer(
+            &mut self,
+            request: Request<super::FenceWriterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FenceVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/FenceWriter", request)
+        }
+        /// Lists the single writers of a volume that write, wait or could resume. Fails with NOT_FOUND if
+        /// the volume does not exist. Earlier releases answer UNIMPLEMENTED.
+        pub fn list_writers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListWritersRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListWritersReply>, Status>> {
+            self.call_list_writers(request.into_request())
+        }
+        fn call_list_writers(
+            &mut self,
+            request: Request<super::ListWritersRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListWritersReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ListWriters", request)
+        }
         /// Makes front ends trace the next requests of a volume's sessions, regardless of sampling. Counts
         /// of repeated calls do not add up; the larger one applies. Has no effect where no collector is
         /// configured. Fails with NOT_FOUND if the volume does not exist.
@@ -5446,6 +5526,27 @@ pub mod control_server {
         ) -> impl Future<
             Output = Result<Response<super::FenceVolumeReply>, Status>,
         > + Send;
+        /// Like FenceVolume, but ends only the writer with this ID. Earlier releases answer UNIMPLEMENTED.
+        fn fence_writer(
+            &self,
+            request: Request<super::FenceWriterRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::FenceVolumeReply>, Status>,
+        > + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
+        /// Lists the single writers of a volume that write, wait or could resume. Fails with NOT_FOUND if
+        /// the volume does not exist. Earlier releases answer UNIMPLEMENTED.
+        fn list_writers(
+            &self,
+            request: Request<super::ListWritersRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::ListWritersReply>, Status>,
+        > + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
         /// Makes front ends trace the next requests of a volume's sessions, regardless of sampling. Counts
         /// of repeated calls do not add up; the larger one applies. Has no effect where no collector is
         /// configured. Fails with NOT_FOUND if the volume does not exist.
@@ -5601,6 +5702,14 @@ pub mod control_server {
             &self,
             request: Request<super::FenceVolumeRequest>,
         ) -> Reply<'_, super::FenceVolumeReply>;
+        fn fence_writer(
+            &self,
+            request: Request<super::FenceWriterRequest>,
+        ) -> Reply<'_, super::FenceVolumeReply>;
+        fn list_writers(
+            &self,
+            request: Request<super::ListWritersRequest>,
+        ) -> Reply<'_, super::ListWritersReply>;
         fn trace_volume(
             &self,
             request: Request<super::TraceVolumeRequest>,
@@ -5794,6 +5903,18 @@ pub mod control_server {
             request: Request<super::FenceVolumeRequest>,
         ) -> Reply<'_, super::FenceVolumeReply> {
             Box::pin(Control::fence_volume(self, request))
+        }
+        fn fence_writer(
+            &self,
+            request: Request<super::FenceWriterRequest>,
+        ) -> Reply<'_, super::FenceVolumeReply> {
+            Box::pin(Control::fence_writer(self, request))
+        }
+        fn list_writers(
+            &self,
+            request: Request<super::ListWritersRequest>,
+        ) -> Reply<'_, super::ListWritersReply> {
+            Box::pin(Control::list_writers(self, request))
         }
         fn trace_volume(
             &self,
@@ -6017,6 +6138,14 @@ pub mod control_server {
                 "/cinderblock.v1.Control/FenceVolume" => {
                     self.0
                         .unary(request, |service, request| service.fence_volume(request))
+                }
+                "/cinderblock.v1.Control/FenceWriter" => {
+                    self.0
+                        .unary(request, |service, request| service.fence_writer(request))
+                }
+                "/cinderblock.v1.Control/ListWriters" => {
+                    self.0
+                        .unary(request, |service, request| service.list_writers(request))
                 }
                 "/cinderblock.v1.Control/TraceVolume" => {
                     self.0

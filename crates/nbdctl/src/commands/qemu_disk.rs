@@ -93,7 +93,6 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         snapshot: None,
         servers: vec![server.to_string()],
         follows_cluster: false,
-        migration: nbd_attach::Migration::Off,
         migration: match (args.incoming, args.migratable) {
             (true, _) => Migration::Incoming,
             (false, true) => Migration::Migratable,

@@ -159,7 +159,7 @@ fn a_dead_source_needs_no_timeout_and_stays_out_when_the_target_dies() {
     target.write(0, b"two").unwrap();
     drop(target);
     site.assert_refused(1, "resume", TAKEN_OVER);
-    site.assert_refused(1, "migratable", "only writer");
+    site.assert_refused(1, "migratable", TAKEN_OVER);
     site.attach(2, "resume").write(0, b"two").unwrap();
 }
 
