@@ -93,6 +93,8 @@ pub(crate) enum Fault {
     LimitedVolume,
     /// A second instance of a machine attaches the volume of a device that is still alive.
     SecondInstance,
+    /// The load balancer of both ends of a migration is cut off for longer than the writer timeout.
+    CutOffHosts,
     /// A node gets eight empty disks in a row.
     ManyNewDisks,
     /// One replica loses a chunk.
@@ -185,6 +187,7 @@ impl Fault {
     pub(crate) const fn specific_to(profile: Profile) -> &'static [Self] {
         match profile {
             Profile::Mixed => &[Self::Partition, Self::Takeover],
+            Profile::Migration => &[Self::Takeover, Self::Reset, Self::Kill],
             Profile::Membership => &[Self::Kill],
             Profile::Damage => &[
                 Self::NewDisk,
@@ -224,6 +227,7 @@ impl Fault {
                 Self::Crowd,
                 Self::LimitedVolume,
                 Self::SecondInstance,
+                Self::CutOffHosts,
                 Self::ManyNewDisks,
                 Self::LostChunk,
                 Self::SmallerLog,
@@ -376,6 +380,7 @@ impl World {
             Fault::Crowd => self.connect_crowd(machine)?,
             Fault::LimitedVolume => self.exceed_limit(machine)?,
             Fault::SecondInstance => self.start_second_instance(machine)?,
+            Fault::CutOffHosts => self.cut_off_migration(machine)?,
             Fault::ManyNewDisks => self.replace_disk_repeatedly(machine)?,
             Fault::LostChunk => self.lose_chunk(machine)?,
             Fault::SmallerLog => self.shrink_log(machine)?,
@@ -438,6 +443,7 @@ impl World {
             | Fault::NewBalancer
             | Fault::LostSuccessor
             | Fault::SecondInstance
+            | Fault::CutOffHosts
             | Fault::LimitedVolume
             | Fault::Crowd => self.scenario.balancer_machines(),
             Fault::HungDisk | Fault::SlowDisk | Fault::FullDisk => nodes,

@@ -12,7 +12,7 @@
 //! - `moves`: wrong orders, outages and removed founders in a grown cluster.
 //! - `space`: small disks that clients fill.
 //! - `splits`: replicas and requests that are late for a split.
-//! - `writers`: two instances of the machine of a single writer.
+//! - `writers`: two instances of the machine of a single writer, and a stalled migration.
 
 mod addresses;
 mod balancers;

@@ -11,6 +11,7 @@
 //! checks the replicas at the end. `releases` mixes programs of two format levels. `incidents`
 //! plays fixed sequences of faults. `growth` lets nodes join and leave, and splits shards.
 //! `residents` must survive these splits. `life` plays years of losses and repairs.
+//! `migrations` moves virtual machines between hosts.
 
 mod bursts;
 mod client;
@@ -23,6 +24,7 @@ mod http;
 mod incidents;
 mod life;
 mod machine;
+mod migrations;
 mod naming;
 mod network;
 mod operator;

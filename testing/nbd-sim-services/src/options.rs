@@ -13,6 +13,9 @@ const GROWTH_PERIOD: u64 = 8;
 /// One seed in this many plays a whole life, for the same reason.
 const LIFE_PERIOD: u64 = 16;
 
+/// One seed in this many migrates virtual machines. A draw would change the worlds of all seeds.
+const MIGRATION_PERIOD: u64 = 16;
+
 /// One seed in this many renames volumes, if its profile allows it.
 const RENAMES_PERIOD: u64 = 3;
 
@@ -48,11 +51,12 @@ impl WorldOptions {
         Err(format!("the profile {} has no fault {}", name(&profile), name(&fault)))
     }
 
-    /// Selects [`Profile::Growth`] and [`Profile::Life`] for their seeds. All others are drawn.
+    /// Selects the profiles that have fixed seeds. All others are drawn.
     pub(crate) fn for_seed(self, seed: u64) -> Self {
         let long = match () {
             () if self.plant == Some(Plant::ForgetfulDisks) => None,
             () if seed % LIFE_PERIOD == GROWTH_PERIOD / 2 => Some(Profile::Life),
+            () if seed % MIGRATION_PERIOD == 12 => Some(Profile::Migration),
             () => seed.is_multiple_of(GROWTH_PERIOD).then_some(Profile::Growth),
         };
         let renames = seed.is_multiple_of(RENAMES_PERIOD) && self.fault.is_none();

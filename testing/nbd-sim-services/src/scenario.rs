@@ -43,6 +43,8 @@ pub(crate) enum Profile {
     /// Machines, disks, majorities and shards are lost one after another, and an operator follows
     /// the manual. Health must be honest, and the cluster must heal.
     Life,
+    /// Overlapping faults, and virtual machines migrate between hosts.
+    Migration,
 }
 
 /// The cluster, its load and its faults. Machines are numbered from 1: nodes, load balancers, the
@@ -155,6 +157,10 @@ impl Scenario {
         if scenario.preferred_leaders {
             // A node gets leadership only after it has been healthy for 10 s.
             scenario.duration = scenario.duration.max(14 * SECOND);
+        }
+        if profile == Profile::Migration {
+            // This is well below the writer timeout, so that no host becomes silent.
+            scenario.duration = 15 * SECOND;
         }
         if profile == Incident {
             scenario.fit_to_incident(rng);
@@ -273,10 +279,10 @@ impl Scenario {
         matches!(self.faults[..], [Fault::BrokenLink | Fault::TwoIsolatedNodes])
     }
 
-    /// Whether the usual clients cannot take part. The incident loses acknowledged writes, or needs
-    /// a split as the next entry of a log.
+    /// Whether the usual clients cannot take part. The incident loses acknowledged writes, cuts off
+    /// their load balancer, or needs a split as the next entry of a log.
     pub(crate) fn is_quiet(&self) -> bool {
-        matches!(self.faults[..], [Fault::ForkedHistory | Fault::DiscardedLog])
+        matches!(self.faults[..], [Fault::ForkedHistory | Fault::DiscardedLog | Fault::CutOffHosts])
             || self.splits && self.profile == Profile::Incident
     }
 

@@ -33,7 +33,8 @@ use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
 use crate::{
-    bursts, convergence, host, naming, operator, releases, residents, snapshots, volumes, watchdog,
+    bursts, convergence, host, migrations, naming, operator, releases, residents, snapshots,
+    volumes, watchdog,
 };
 
 /// The usual length of a step: the resolution of tokio's timers.
@@ -306,6 +307,9 @@ impl World {
         }
         if self.scenario.splits {
             programs.push(self.program(residents::run));
+        }
+        if self.scenario.profile == Profile::Migration {
+            programs.push(self.program(migrations::run));
         }
         if self.scenario.has_single_fault() {
             self.records.unavailable_shards.lock().clear();

@@ -23,6 +23,7 @@ use crate::network::{NBD, endpoint};
 use crate::world::World;
 
 const WRITER: &str = "lost@single:0000000000000000000000000000000a";
+const FOLLOWER: &str = "lost@single:0000000000000000000000000000000b";
 
 const BLOCK_BYTES: usize = 4096;
 
@@ -81,10 +82,11 @@ impl World {
     }
 
     /// Node 1 loses its disk, and an operator discards the damaged log of node 3. A single writer
-    /// must not continue on the older data.
+    /// must not continue on the older data, and neither must a writer that waits behind it.
     pub(crate) fn discard_log_under_writer(&mut self) -> anyhow::Result<()> {
         self.create_volume()?;
-        let writer = Arc::new(self.attach_to(WRITER)?);
+        let writer = Arc::new(self.attach_to(format!("{WRITER},migratable"))?);
+        let _follower = self.attach_to(format!("{FOLLOWER},incoming"))?;
         self.run_for(SECOND / 2)?;
         self.stop_node(2)?;
         let connection = Arc::clone(&writer);
@@ -106,12 +108,15 @@ impl World {
         self.perform(STEP_MAX, "the writer must be disconnected", async move {
             let read = writer.read(0, BLOCK_BYTES as u64).await;
             ensure!(read.is_err(), "the writer continues on older data");
-            let (address, export) = (Address::Tcp(address), format!("{WRITER},resume").parse()?);
-            let resumed = Connection::open(&address, &export, &Options::default()).await;
-            ensure!(resumed.is_err(), "the writer resumes on older data");
+            let address = Address::Tcp(address);
+            for name in [WRITER, FOLLOWER] {
+                let export = format!("{name},resume").parse()?;
+                let resumed = Connection::open(&address, &export, &Options::default()).await;
+                ensure!(resumed.is_err(), "{name} resumes on older data");
+            }
             Ok(())
         })?;
-        self.attach_to(WRITER)?;
+        self.attach_to(WRITER.to_owned())?;
         self.replace_disk(1)
     }
 
@@ -122,11 +127,11 @@ impl World {
         })
     }
 
-    fn attach_to(&mut self, export: &'static str) -> anyhow::Result<Connection> {
+    fn attach_to(&mut self, export: String) -> anyhow::Result<Connection> {
         let servers = self.scenario.balancer_machines();
         let mut rng = StdRng::from_rng(&mut self.fault_rng);
         self.perform(STEP_MAX, "a client must attach", async move {
-            Ok(attach(servers, export, Duration::from_secs(60), &mut rng).await?.1)
+            Ok(attach(servers, &export, Duration::from_secs(60), &mut rng).await?.1)
         })
     }
 
@@ -145,7 +150,7 @@ impl World {
         })
     }
 
-    fn set_cut_off(&mut self, node: usize, is_cut_off: bool) {
+    pub(super) fn set_cut_off(&mut self, node: usize, is_cut_off: bool) {
         for other in (1..=self.scenario.control_machine()).filter(|other| *other != node) {
             self.network.hold(node, other, is_cut_off);
             self.network.hold(other, node, is_cut_off);

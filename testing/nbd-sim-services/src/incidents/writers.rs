@@ -1,4 +1,4 @@
-//! An incident around the machine of a single writer.
+//! Incidents around the machines of single writers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,18 +8,24 @@ use bytes::Bytes;
 use nbd_attach::{Target, WriterFile, WriterId};
 use nbd_client::{Address, ConnectError, Connection, Options};
 use nbd_model::FormatLevel;
+use nbd_model::writer::WriterMode;
 use nbd_proto::ReplyStyle;
 use nbd_proto::constants::option_reply::ERR_POLICY;
+use nbd_sim::time::SECOND;
 use serde_json::{Value, json};
 
 use super::STEP_MAX;
 use crate::http::Api;
+use crate::migrations::{Admission, Hypervisor, await_level};
 use crate::network::{NBD, endpoint};
 use crate::world::World;
 
 const VOLUME: &str = "device";
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Longer than the writer timeout, and than the time in which a lost request may take effect.
+const SILENCE: u64 = 33 * SECOND;
 
 /// A device without a kernel. It attaches with the code of `nbdctl attach`.
 struct Device(Target);
@@ -53,6 +59,50 @@ impl World {
             let found = second.resume().await??.read(0, 512).await?;
             ensure!(found == data, "the second instance must read the last write of the first");
             Ok(())
+        })
+    }
+
+    /// A target gives up its first write at a load balancer that is cut off. The idle source
+    /// becomes silent there, and a second target attaches. Neither target may end the source.
+    pub(crate) fn cut_off_migration(&mut self, balancer: usize) -> anyhow::Result<()> {
+        let api = Api::new(&self.scenario);
+        let [mut source, mut lost, mut target] = [balancer, balancer, self.damaged_node]
+            .map(|server| Hypervisor::new(VOLUME, vec![server], &mut self.fault_rng));
+        let (mut source, lost) = self.perform(STEP_MAX, "two hosts must attach", async move {
+            await_level(api).await?;
+            api.call("POST", "/volumes", json!({"name": VOLUME, "size": 1 << 20})).await?;
+            ensure!(source.attach(WriterMode::Migratable).await? == Admission::Admitted);
+            ensure!(lost.attach(WriterMode::Incoming).await? == Admission::Admitted);
+            source.write(1).await?;
+            lost.expect_content(1).await?;
+            Ok((source, lost))
+        })?;
+
+        self.set_cut_off(balancer, true);
+        let mut lost = self.perform(STEP_MAX, "the first target must give up", async move {
+            ensure!(!lost.write_once(2).await, "a write was answered without the nodes");
+            Ok(lost)
+        })?;
+        self.run_for(SILENCE)?;
+        let mut target =
+            self.perform(2 * STEP_MAX, "a silent host must be followed", async move {
+                let path = format!("/volumes/{VOLUME}/writers");
+                while api.get(&path).await?["writers"][0]["silent"] != true {}
+                ensure!(target.attach(WriterMode::Incoming).await? == Admission::Admitted);
+                Ok(target)
+            })?;
+        self.set_cut_off(balancer, false);
+        // The load balancer gets time to deliver what it still has.
+        self.run_for(STEP_MAX)?;
+
+        self.perform(STEP_MAX, "the migration must end", async move {
+            source.expect_content(1).await?;
+            source.write(3).await?;
+            target.expect_content(3).await?;
+            target.write(4).await?;
+            source.expect_ended("the write of a later host").await?;
+            lost.expect_ended("the write of a later host").await?;
+            target.expect_content(4).await
         })
     }
 }
