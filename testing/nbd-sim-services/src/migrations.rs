@@ -206,7 +206,7 @@ impl VirtualMachine<'_> {
         host.expect_ended("its own fence").await
     }
 
-    async fn end_all_hosts(mut self) -> anyhow::Result<()> {
+    async fn end_all_hosts(self) -> anyhow::Result<()> {
         let cause = match self.rng.random_range(0..4) {
             0 => {
                 let path = format!("/volumes/{}?force=true", self.volume);

@@ -24,6 +24,8 @@ impl Plant {
                 Fault::OF_GROWTH,
                 Fault::OF_SPLITS,
                 Fault::OF_HEALING,
+                Fault::OF_WRITER_QUEUE,
+                Fault::OF_WAITING_CONNECTIONS,
             ];
             all.chain(lists.into_iter().flatten().map(|&(name, of)| (name, Self::Earlier(of))))
         };

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use nbd_consensus::HardState;
-use nbd_model::{LogIndex, ReplicaId, ShardId, Term, VolumeId};
+use nbd_model::{LogIndex, ReplicaId, ShardId, Term, VolumeId, WriteRight};
 
 use crate::history::{OperationId, Value};
 use crate::linear::Violation;
@@ -70,8 +70,16 @@ pub enum FailureKind {
         expected: Vec<(VolumeId, (String, u64))>,
         found: Vec<(VolumeId, (String, u64))>,
     },
-    #[error("node {node} has another last writer of volume {volume} than the committed one")]
-    RightDiffers { node: usize, volume: VolumeId },
+    #[error("node {node} has the writers {found:?} of volume {volume}, not {expected:?}")]
+    WritersDiffer {
+        node: usize,
+        volume: VolumeId,
+        expected: Vec<WriteRight>,
+        found: Vec<WriteRight>,
+    },
+    /// A leader whose clock stops would hide the holder's writes from this session.
+    #[error("the waiting session {0} reads under the lease in the read mode `exclusive`")]
+    WaitingReadLeased(nbd_model::SessionId),
     #[error("node {node} keeps chunks of volume {volume}, which was deleted")]
     ChunksKept { node: usize, volume: VolumeId },
     #[error("node {node} has the snapshots {found:?}, not {expected:?}")]

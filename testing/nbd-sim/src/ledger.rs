@@ -6,6 +6,7 @@
 mod naming;
 mod snapshots;
 mod timeline;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,7 +17,7 @@ use nbd_model::command::CreateVolumeBody;
 use nbd_model::limits::to_usize;
 use nbd_model::{
     Access, Command, CommandHeader, CommandKind, Epoch, LogIndex, Owner, ReplicaId, SessionId,
-    ShardId, Term, VolumeId, WriteRight, WriterClaim,
+    ShardId, Term, VolumeId,
 };
 use nbd_shard::{LogWrite, ShardReplica};
 use nbd_store::RaftRecovered;
@@ -25,6 +26,7 @@ use self::naming::Kept;
 pub use self::naming::SPARE_PREFIX;
 use self::snapshots::Snapshot;
 use self::timeline::{Change, Timeline};
+use self::writers::Writers;
 use crate::content;
 use crate::failure::FailureKind;
 use crate::history::{self, SECTOR_BYTES, Value};
@@ -182,9 +184,11 @@ pub enum VolumeChange {
 #[derive(Debug, Default)]
 struct Model {
     sessions: BTreeMap<SessionId, Session>,
-    /// The last single writer of each volume that had one.
-    rights: BTreeMap<VolumeId, WriteRight>,
-    /// The sessions that another writer, a rollback or the deletion of a snapshot has ended.
+    /// The single writers of each volume.
+    writers: BTreeMap<VolumeId, Writers>,
+    /// The mutations that were rejected because their session waited.
+    early: BTreeSet<(SessionId, u64)>,
+    /// The sessions that another writer, a fence, a rollback or a deletion has ended.
     replaced: BTreeSet<SessionId>,
     /// Every mutation that took effect, including those of closed sessions.
     effects: BTreeSet<(SessionId, u64)>,
@@ -280,13 +284,6 @@ impl Ledger {
     #[must_use]
     pub fn is_replaced(&self, shard: ShardId, session: SessionId) -> bool {
         self.shards.get(&shard).is_some_and(|shard| shard.model.replaced.contains(&session))
-    }
-
-    /// The right of a volume once all committed entries are applied.
-    #[must_use]
-    pub fn right(&self, volume: VolumeId) -> WriteRight {
-        let shard = self.shards.get(&volume.creator());
-        shard.map_or(WriteRight::NONE, |shard| shard.model.right(volume))
     }
 
     /// Whether the model accepted this mutation in this epoch.
@@ -389,18 +386,16 @@ impl Model {
                     self.mutate(index, &header, &data[command.payload.clone()]);
                 }
                 CommandKind::OpenSession => self.open(&header, owner),
-                CommandKind::OpenWriter => {
-                    if let Some(Command::OpenWriter(claim)) = command.parse(data) {
-                        self.open_writer(&claim);
-                    }
+                CommandKind::OpenWriter
+                | CommandKind::QueueWriter
+                | CommandKind::HoldRight
+                | CommandKind::TakeOver
+                | CommandKind::DropWriter => {
+                    self.apply_to_writers(
+                        &command.parse(data).expect("clients send valid commands"),
+                    );
                 }
-                CommandKind::HoldRight => self.hold_right(&header),
-                CommandKind::CloseSession => {
-                    let known = self.sessions.get(&header.session);
-                    if known.is_some_and(|session| header.epoch >= session.epoch) {
-                        self.sessions.remove(&header.session);
-                    }
-                }
+                CommandKind::CloseSession => self.close(&header),
                 CommandKind::EndSessions => self.sessions.retain(|_, session| {
                     let of = session.owner;
                     of.node != owner.node || of.incarnation >= owner.incarnation
@@ -448,9 +443,6 @@ impl Model {
                 | CommandKind::BeginFill
                 | CommandKind::NewFilledVolume
                 | CommandKind::EndFill
-                | CommandKind::QueueWriter
-                | CommandKind::TakeOver
-                | CommandKind::DropWriter
                 | CommandKind::BarNode => {}
             }
         }
@@ -463,52 +455,22 @@ impl Model {
                 (session.epoch, session.owner) = (header.epoch, owner);
             }
         } else if header.epoch == Epoch::FIRST && self.admits_others(header.volume) {
-            let right = WriteRight { writer: None, is_held: false, ..self.right(header.volume) };
-            self.rights.insert(header.volume, right);
+            self.end_writers(header.volume, self.last_holder(header.volume));
             self.admit(header.session, header.volume, owner, Access::Shared);
         }
     }
 
-    fn open_writer(&mut self, claim: &WriterClaim) {
-        let WriterClaim { session, volume, owner, writer, resumes, replaces } = *claim;
-        let right = self.right(volume);
-        let returns = writer.is_some() && writer == right.writer;
-        let is_shared =
-            self.sessions.values().any(|of| of.volume == volume && of.access == Access::Shared);
-        if (returns || !resumes && self.admits_others(volume))
-            && !is_shared
-            && replaces == right.session
-        {
-            self.rights.insert(volume, WriteRight { session, writer, is_held: true });
-            self.admit(session, volume, owner, Access::Single(writer));
+    fn close(&mut self, header: &CommandHeader) {
+        let Some(session) = self.sessions.get(&header.session) else { return };
+        let is_fence = header.epoch == Epoch(u32::MAX) && session.access != Access::Shared;
+        if is_fence {
+            self.end_session(header.session);
+        } else if header.epoch >= session.epoch {
+            self.sessions.remove(&header.session);
         }
     }
 
-    fn hold_right(&mut self, header: &CommandHeader) {
-        let is_held = header.length != 0;
-        if let Some(right) = self.rights.get_mut(&header.volume)
-            && right.session == header.session
-            && (!is_held || self.sessions.contains_key(&header.session))
-        {
-            right.is_held = is_held;
-        }
-    }
-
-    fn right(&self, volume: VolumeId) -> WriteRight {
-        self.rights.get(&volume).copied().unwrap_or(WriteRight::NONE)
-    }
-
-    fn admits_others(&self, volume: VolumeId) -> bool {
-        let WriteRight { session, writer, is_held } = self.right(volume);
-        let is_gone = writer.is_none() && !self.sessions.contains_key(&session);
-        self.volumes.contains_key(&volume) && (!is_held || is_gone)
-    }
-
-    /// Opens a session. No earlier single writer of the volume may remain.
     fn admit(&mut self, id: SessionId, volume: VolumeId, owner: Owner, access: Access) {
-        if access != Access::ReadOnly {
-            self.end_sessions(|of| of.volume == volume && matches!(of.access, Access::Single(_)));
-        }
         let (epoch, applied) = (Epoch::FIRST, BTreeMap::new());
         self.sessions.insert(id, Session { epoch, volume, owner, access, applied });
     }
@@ -553,7 +515,7 @@ impl Model {
         let is_allowed = with_snapshots || self.snapshots_of(id).is_empty();
         if is_allowed && self.volumes.remove(&id).is_some() {
             self.sessions.retain(|_, session| session.volume != id);
-            self.rights.remove(&id);
+            self.writers.remove(&id);
             for snapshot in self.snapshots_of(id) {
                 self.delete_snapshot(index, snapshot, true);
             }
@@ -563,6 +525,7 @@ impl Model {
     }
 
     fn mutate(&mut self, index: LogIndex, header: &CommandHeader, payload: &[u8]) {
+        let waits = self.is_waiting(header.volume, header.session);
         let Some(session) = self.sessions.get_mut(&header.session) else { return };
         if header.epoch != session.epoch || header.volume != session.volume {
             return;
@@ -570,7 +533,8 @@ impl Model {
         let before = session.applied.get(&header.seq).copied();
         let size =
             self.volumes.get(&header.volume).map_or(0, |(_, sectors)| sectors * SECTOR_BYTES);
-        let is_done = before.unwrap_or(header.offset + header.length <= size);
+        let is_done = before.unwrap_or(!waits && header.offset + header.length <= size);
+        self.early.extend(waits.then_some((header.session, header.seq)));
         session.applied.insert(header.seq, is_done);
         if is_done {
             self.done.insert((header.session, header.epoch, header.seq));

@@ -215,6 +215,8 @@ pub struct Profile {
     pub readers: usize,
     /// Clients compete for their volume as single writers.
     pub single_writers: bool,
+    /// Clients are the hosts of a virtual machine, and wait in the queue of writers.
+    pub migrates: bool,
     /// Probability that a client connects to a node instead of a load balancer, in parts per
     /// million.
     pub at_nodes_ppm: u32,
@@ -328,6 +330,7 @@ impl Profile {
             clients: rng.random_range(2..=4),
             readers: 0,
             single_writers: false,
+            migrates: false,
             at_nodes_ppm: 300_000,
             operations: rng.random_range(80..=300),
             steady_load: false,
@@ -375,7 +378,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 35] = [
+    pub const NAMES: [&'static str; 36] = [
         "calm",
         "elections",
         "cut",
@@ -404,6 +407,7 @@ impl Profile {
         "queues",
         "losses",
         "writers",
+        "hosts",
         "snapshots",
         "histories",
         "flattens",
@@ -445,6 +449,7 @@ impl Profile {
     /// | `queues` | disks hang while connections break |
     /// | `losses` | all copies of some blocks are damaged while a replica needs a resync |
     /// | `writers` | single writers compete for one volume through different front ends |
+    /// | `hosts` | a virtual machine migrates beside fences; the read mode is `exclusive` |
     /// | `snapshots` | many snapshots and clones while nodes lose power in checkpoints |
     /// | `histories` | snapshots and clones come and go while a replica copies them |
     /// | `flattens` | clones are flattened during resyncs, which the log may overtake |
@@ -566,8 +571,14 @@ impl Profile {
                 profile.think_max = 30 * MILLISECOND;
                 &[(FaultKind::WipeAgain, 700 * MILLISECOND)]
             }
-            "writers" => {
-                (profile.single_writers, profile.clients, profile.balancers) = (true, 4, 2);
+            "writers" | "hosts" => {
+                if name == "hosts" {
+                    (profile.migrates, profile.shares_lease, profile.operations) =
+                        (true, false, 800);
+                    profile.faults.insert(FaultKind::Recreate, 4 * SECOND);
+                }
+                (profile.single_writers, profile.clients, profile.balancers) =
+                    (!profile.migrates, 4, 2);
                 (profile.shards, profile.volumes, profile.hot_sectors) = (1, 1, 4);
                 (profile.reads_ppm, profile.think_max) = (300_000, 40 * MILLISECOND);
                 &[

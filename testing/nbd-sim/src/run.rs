@@ -61,6 +61,7 @@ pub fn planted_faults() -> impl Iterator<Item = (&'static str, Fault)> {
         Fault::OF_SNAPSHOTS,
         Fault::OF_DIRECT_WRITES,
         Fault::OF_PACING,
+        Fault::OF_WRITER_QUEUE,
     ];
     lists.into_iter().flatten().copied()
 }

@@ -14,6 +14,7 @@
 //! - `joining`: makes a node with a new disk a voter again.
 //! - `front`: sessions and leader discovery. `clients`: the workload.
 //! - `writers`: clients that compete for a volume. `guests`: clients of snapshots and clones.
+//! - `hosts`: clients between which a virtual machine migrates.
 //! - `snapshots`, `branches`: take, clone and restore snapshots. `levels`: raises the format level.
 //! - `catalogue`: resizes and deletes volumes. `damage`: repairs damaged chunks.
 //! - `nemesis`, `disks`, `links`: fault injection. `operator`: removes and replaces replicas.
@@ -32,6 +33,7 @@ mod disks;
 mod event;
 mod front;
 mod guests;
+mod hosts;
 mod joining;
 mod leaks;
 mod levels;
@@ -422,6 +424,7 @@ impl World {
         }
         self.volumes_changed();
         self.check_copied_data(node, shard);
+        self.watch_writers(node, shard);
         if (before.role, before.term) != (after.role, after.term) {
             let (role, term) = (TracedRole(after.role), after.term.0);
             self.record(&TraceEvent::RoleChanged { node, shard: shard.0, role, term });

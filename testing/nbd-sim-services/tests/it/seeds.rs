@@ -27,6 +27,13 @@ mod long {
     }
 
     #[test]
+    fn a_silent_source_outlasts_a_lost_target_and_a_new_one() {
+        assert!(
+            simulate(&["--seed=1", "--profile=incident", "--fault=cut-off-hosts"]).status.success()
+        );
+    }
+
+    #[test]
     fn the_loss_of_durable_data_is_detected() {
         let output = simulate(&["--seeds=6", "--plant=forgetful-disks"]);
         assert!(!output.status.success());

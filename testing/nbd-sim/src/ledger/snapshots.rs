@@ -142,7 +142,7 @@ impl Model {
         // The new branch takes an id.
         self.next_id(shard);
         self.end_sessions(|session| session.volume == volume);
-        self.rights.remove(&volume);
+        self.end_writers(volume, SessionId::NONE);
         let content = self.timelines[&snapshot].at(index).expect("the snapshot exists");
         self.volumes.entry(volume).and_modify(|(_, sectors)| *sectors = content.len() as u64);
         self.generations.insert(volume, self.generation(snapshot) + 1);

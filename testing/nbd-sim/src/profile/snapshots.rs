@@ -50,7 +50,7 @@ impl Profile {
         }
     }
 
-    /// The same profile at format level 1: without snapshots and direct writes.
+    /// The same profile without snapshots and direct writes. Most then have format level 1.
     #[must_use]
     pub fn without_snapshots(self) -> Self {
         Self { snapshots: None, large_writes_ppm: 0, ..self }
@@ -66,7 +66,9 @@ impl Profile {
     #[must_use]
     pub const fn first_level(&self) -> FormatLevel {
         match self.snapshots {
-            Some(SnapshotProfile { raises_level: true, .. }) => FormatLevel::WRITERS,
+            Some(SnapshotProfile { raises_level: true, .. }) if !self.migrates => {
+                FormatLevel::WRITERS
+            }
             _ => self.last_level(),
         }
     }
@@ -75,6 +77,7 @@ impl Profile {
     #[must_use]
     pub const fn last_level(&self) -> FormatLevel {
         match self.snapshots {
+            _ if self.migrates => FormatLevel::HEALING,
             Some(SnapshotProfile { renames: true, .. }) => FormatLevel::GROWTH,
             _ if self.has_direct_writes() => FormatLevel::DIRECT_WRITES,
             None => FormatLevel::FIRST,

@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use nbd_model::{
-    Outcome, Rejection, SessionId, ShardId, VolumeId, WriteBuilder, encode_trim,
+    Outcome, Rejection, SessionId, ShardId, VolumeId, WriteBuilder, WriterId, encode_trim,
     encode_write_zeroes,
 };
 use nbd_session::Query;
@@ -60,6 +60,8 @@ pub(super) struct Client {
     pub(super) volume: usize,
     /// The snapshot that a guest reads instead of its volume.
     pub(super) snapshot: Option<VolumeId>,
+    /// The last writer ID of a host of a virtual machine.
+    pub(super) writer: Option<WriterId>,
     /// `None` between two sessions.
     pub(super) link: Option<FrontSession>,
     /// Incremented for each session, so that events for earlier sessions are ignored.
@@ -84,6 +86,7 @@ impl World {
                 front: 0,
                 volume: client % self.profile.volumes,
                 snapshot: None,
+                writer: None,
                 link: None,
                 generation: 0,
                 outstanding: BTreeMap::new(),
@@ -132,7 +135,7 @@ impl World {
         match self.phase {
             Phase::Busy | Phase::CatchingUp { .. } if has_work => {
                 let has_room = at.outstanding.len() < self.profile.depth;
-                if self.maybe_move_on(client) {
+                if self.maybe_move_on(client) || self.maybe_leave(client) {
                     return;
                 }
                 if has_room {
@@ -188,10 +191,11 @@ impl World {
 
     fn start_request(&mut self, client: usize) {
         let mut range = self.draw_range();
-        let rng = &mut self.workload.rng;
         let only_reads = client < self.profile.readers
             || self.workload.quiet
-            || self.clients[client].snapshot.is_some();
+            || self.clients[client].snapshot.is_some()
+            || self.keeps_waiting(client);
+        let rng = &mut self.workload.rng;
         if rng.chance(self.profile.reads_ppm) || only_reads {
             self.start_read(client, range);
             return;
@@ -284,6 +288,17 @@ impl World {
                 if self.volumes[self.clients[client].volume].resized =>
             {
                 self.history.refused(operation);
+                self.on_operation_failed(client, operation);
+            }
+            Outcome::Rejected(Rejection::ReadOnly) if self.ledger.was_early(session, seq) => {
+                self.count("mutations of waiting writers rejected");
+                self.history.refused(operation);
+                self.on_operation_failed(client, operation);
+            }
+            // A delayed claim can open an ended session again, with its first epoch.
+            Outcome::Rejected(Rejection::BadCommand)
+                if self.profile.migrates && self.is_replaced(client) =>
+            {
                 self.on_operation_failed(client, operation);
             }
             Outcome::Rejected(rejection) => self.fail(FailureKind::Rejected(operation, *rejection)),

@@ -116,6 +116,9 @@ impl World {
             self.visit(client);
             return;
         }
+        if self.profile.migrates && self.arrive(client) {
+            return;
+        }
         if self.profile.single_writers && self.compete(client) {
             return;
         }

@@ -223,12 +223,7 @@ impl World {
                 }
                 self.check_snapshot_list(n, &reader)?;
                 self.check_contents(n, &reader)?;
-                for volume in expected.into_keys() {
-                    if reader.volume(volume).is_some_and(|of| of.right != self.ledger.right(volume))
-                    {
-                        return Err(FailureKind::RightDiffers { node: n, volume });
-                    }
-                }
+                self.check_writers(n, &reader)?;
             }
         }
         Ok(())

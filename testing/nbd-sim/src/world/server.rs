@@ -219,6 +219,10 @@ impl World {
         let has_lease = group.replica.read_lease().is_some_and(|until| running.coarse < until);
         if has_lease && (self.profile.shares_lease || group.reader.is_exclusive(attachment.session))
         {
+            let session = attachment.session;
+            if !self.profile.shares_lease && self.ledger.is_waiting(volume, session) {
+                self.fail(FailureKind::WaitingReadLeased(session));
+            }
             self.count("reads under a lease");
             self.begin_read(n, job);
         } else {

@@ -65,6 +65,15 @@ fn a_run_uses_snapshots_and_clones() {
 }
 
 #[test]
+fn a_run_migrates_a_virtual_machine() {
+    let report = run(1, Profile::named("hosts", 1).expect("the profile exists"), None, false);
+    assert_eq!(report.failure, None);
+    for what in ["take-overs", "fences of one writer", "mutations of waiting writers rejected"] {
+        assert!(report.counts.contains_key(what), "no {what} in {:#?}", report.counts);
+    }
+}
+
+#[test]
 fn a_run_has_writes_of_the_largest_size() {
     let profile = Profile::named("megabytes", 3).expect("the profile exists");
     let counts = run(3, profile, None, false).counts;
@@ -156,6 +165,9 @@ mod long {
         fn new_seeds_pass() {
             let first = nbd_testkit::first_new_seed();
             all_clean(first..first + NEW_SEEDS, Profile::draw, "");
+            // No random profile has a queue of writers.
+            let hosts = |seed| Profile::named("hosts", seed).expect("the profile exists");
+            all_clean(first..first + SEEDS_OF_PROFILE, hosts, " --profile hosts");
         }
     }
 }

@@ -45,6 +45,7 @@ cases! {
     family_split: ("incident", "repeated-write"), 1, "separated from its family";
     few_blocks_repaired: ("damage", "damaged-range"), 10, "input/output error";
     first_address_only: ("outage", "lost-resolver"), 6, "the work did not end";
+    flush_takes_over: ("migration", "reset"), 1, "without a cause";
     format_early: ("upgrade", "downgrade"), 1, "locked out before";
     founders_form_again: ("incident", "removed-founders"), 1, "formed shard 0 again";
     held_volume_deleted: ("incident", "second-instance"), 1, "was deleted";
@@ -119,6 +120,18 @@ impl Case {
     }
 }
 
+// Goal: the checks of migrations work. `nbd-sim` finds these faults too, but with a model.
+#[test]
+fn clients_notice_the_faults_of_the_queue_of_writers() {
+    for (plant, symptom) in [
+        ("source-resumes", "continues after the write of a later host"),
+        ("takes-any-writer", "permits none"),
+    ] {
+        Case { plant: plant.to_owned(), world: ("migration", "reset"), first_seed: 1, symptom }
+            .check();
+    }
+}
+
 fn plant_of(test: &str) -> String {
     test.replace('_', "-")
 }
@@ -131,6 +144,7 @@ fn every_planted_fault_has_a_case() {
             .iter()
             .chain(Fault::OF_SPLITS)
             .chain(Fault::OF_HEALING)
+            .chain(Fault::OF_WAITING_CONNECTIONS)
             .map(|(name, _)| *name),
     );
     all.sort_unstable();

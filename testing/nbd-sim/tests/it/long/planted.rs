@@ -41,10 +41,13 @@ cases! {
         direct_when_full: "direct", 1;
         earlier_leader_unanswered: "returns", 5;
         epoch_at_admission_only: "sessions", 4;
+        fence_spares_queue: "hosts", 1;
         foreign_lease_ignored: "modes", 3;
         front_end_decides: "writers", 1;
         hung_leader_stays: "hangs", 1;
+        incoming_ends_source: "hosts", 1;
         install_waits_for_idle_log: "busy", 1;
+        late_take_over: "hosts", 1;
         lease_not_checked_after_read: "pauses", 10;
         lease_overlong: "leases", 2;
         log_freed_before_sync: "log", 5;
@@ -67,10 +70,14 @@ cases! {
         replay_without_resume: "sessions", 3;
         shrunk_bytes_kept: "volumes", 1;
         slot_reused_early: "checkpoints", 1;
+        source_resumes: "hosts", 1;
         stale_reply_forwarded: "sessions", 26;
+        takes_any_writer: "hosts", 1;
         vanished_chunk_kept: "holes", 14;
         vote_before_persist: "elections", 48;
         vote_inside_lease: "cut", 3;
+        waiting_has_lease: "hosts", 1;
+        waiting_writes: "hosts", 1;
     }
     // The faults of snapshots and format levels.
     snapshots: true {
