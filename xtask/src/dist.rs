@@ -4,6 +4,7 @@
 //! - `manual` and `licences` generate man pages, completions and the list of licences.
 //! - `tree` lays out the files that the archive and the deb share.
 //! - `archive`, `deb`, `image` and `chart` each make one kind of package.
+//! - `push` sends the images and the chart to a registry.
 
 mod archive;
 mod chart;
@@ -13,6 +14,7 @@ mod licences;
 mod manual;
 mod pgo;
 mod program;
+mod push;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -27,6 +29,7 @@ use anyhow::Context as _;
 use self::image::{Image, NODE_BASE, has_docker, has_node_base};
 use self::manual::Manual;
 pub(crate) use self::program::{Program, build_static, commit};
+use self::push::Registry;
 use crate::{process, test};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -47,6 +50,10 @@ pub(crate) struct Args {
     /// Write the packages to this directory, and remove its older packages. Default: target/dist.
     #[arg(long, value_name = "DIRECTORY")]
     output: Option<PathBuf>,
+    /// Also push both images and the chart to this registry, such as registry.example/storage. The
+    /// chart then uses these images by default.
+    #[arg(long, value_name = "REGISTRY")]
+    push: Option<Registry>,
 }
 
 /// What a package is made from.
@@ -64,6 +71,7 @@ struct Release<'a> {
 
 /// Writes all packages and their checksums.
 pub(crate) fn run(root: &Path, args: &Args) -> anyhow::Result<()> {
+    let helm = args.push.as_ref().map(|_| push::prepare(root)).transpose()?;
     let output = &match &args.output {
         Some(output) => std::path::absolute(output)?,
         None => test::target_directory(root)?.join("dist"),
@@ -95,13 +103,22 @@ pub(crate) fn run(root: &Path, args: &Args) -> anyhow::Result<()> {
         Some(_) => skip("the node image", &format!("run `docker pull {NODE_BASE}` first")),
         None => None,
     };
-    let chart = chart::make(&release, output)?;
+    // Docker may still have the images of an earlier build.
+    anyhow::ensure!(
+        args.push.is_none() || node_image.is_some(),
+        "--push needs both images: correct the reason for which they were skipped"
+    );
+    let chart = chart::make(&release, args.push.as_ref(), output)?;
     let arm = match args.program {
         Some(_) => None,
         None => arm_archive(&release, output)?,
     };
-    let files = [Some(archive), deb, image, node_image, Some(chart), arm];
-    write_checksums(output, &files.iter().flatten().collect::<Vec<_>>())
+    let files = [Some(archive), deb, image, node_image, Some(chart.clone()), arm];
+    write_checksums(output, &files.iter().flatten().collect::<Vec<_>>())?;
+    if let Some((registry, helm)) = args.push.as_ref().zip(helm) {
+        registry.push(&helm, &[Image::Plain.tag(), Image::Node.tag()], &chart)?;
+    }
+    Ok(())
 }
 
 impl<'a> Release<'a> {

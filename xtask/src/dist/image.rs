@@ -21,6 +21,20 @@ pub(super) enum Image {
     Node,
 }
 
+impl Image {
+    /// The repository, and the target in the Dockerfile.
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Plain => ("cinderblock", "prebuilt"),
+            Self::Node => ("cinderblock-node", "node"),
+        }
+    }
+
+    pub(super) fn tag(self) -> String {
+        format!("{}:{VERSION}", self.names().0)
+    }
+}
+
 pub(super) fn has_node_base() -> bool {
     process::output(Command::new("docker").args(["image", "inspect", NODE_BASE])).is_ok()
 }
@@ -30,11 +44,8 @@ pub(super) fn has_docker() -> bool {
 }
 
 pub(super) fn make(release: &Release<'_>, image: Image, output: &Path) -> anyhow::Result<PathBuf> {
-    let (repository, target) = match image {
-        Image::Plain => ("cinderblock", "prebuilt"),
-        Image::Node => ("cinderblock-node", "node"),
-    };
-    let tag = format!("{repository}:{VERSION}");
+    let (repository, target) = image.names();
+    let tag = image.tag();
     // Use a separate build context, because the checkout's may contain the user's own program.
     let context = Tree::new()?;
     context.copy(&release.root.join("deploy/Dockerfile"), "Dockerfile")?;

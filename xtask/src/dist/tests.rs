@@ -23,10 +23,15 @@ fn the_archive_the_deb_and_the_chart_have_all_files() {
     run(Command::new("dpkg-deb").arg("--raw-extract").arg(deb).arg("deb"));
     run(Command::new("gzip").args(["--decompress", "--recursive", "deb/usr/share/man"]));
 
-    run(Command::new("tar").arg("-xf").arg(chart::make(&release, at).unwrap()));
+    let registry: Registry = "localhost:5000/team/".parse().unwrap();
+    run(Command::new("tar").arg("-xf").arg(chart::make(&release, Some(&registry), at).unwrap()));
+    let values = fs::read_to_string(at.join("cinderblock/values.yaml")).unwrap();
+    let (image, rest) = values.split_once("\ntokenSecret:").unwrap();
+    assert!(image.contains("repository: \"localhost:5000/team/cinderblock\""), "{image}");
+    assert!(!rest.contains("localhost:5000"), "{rest}");
     let chart = fs::read_to_string(at.join("cinderblock/Chart.yaml")).unwrap();
     assert!(chart.contains(&format!("\nversion: {VERSION}\nappVersion: {VERSION}\n")), "{chart}");
-    for file in ["templates/driver/node.yaml", "update-replicas.sh"] {
+    for file in ["templates/driver/node.yaml", "update-replicas.sh", "files/alerts.yml"] {
         assert!(at.join("cinderblock").join(file).is_file(), "the chart lacks {file}");
     }
 
@@ -100,4 +105,15 @@ fn only_old_packages_are_removed() {
     remove_old_packages(directory.path()).unwrap();
     let left = tree::files_below(directory.path()).unwrap();
     assert_eq!(left, [directory.path().join(".cargo-lock")]);
+}
+
+#[test]
+fn a_registry_needs_a_host_and_plain_names() {
+    for good in ["registry.example", "localhost/a", "mirror:5000/a/b-c"] {
+        assert_eq!(good.parse::<Registry>().unwrap().qualify("x"), format!("{good}/x"));
+    }
+    for bad in ["", "team", "https://a.example", "a.example/Team", "a.example/b:1", "a.example/\""]
+    {
+        assert!(bad.parse::<Registry>().is_err(), "{bad}");
+    }
 }
