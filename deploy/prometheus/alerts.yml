@@ -369,3 +369,57 @@ groups:
         annotations:
           summary: "{{ $labels.node }} uses {{ $value | humanizePercentage }} of its file limit"
           description: At the limit, the process can neither accept connections nor open files.
+
+  # A release of the Helm chart without a cluster gets only this group.
+  - name: cinderblock-kubernetes
+    rules:
+      - alert: CinderblockDeviceFailed
+        expr: nbd_device_state{state="failed"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The volume {{ $labels.volume }} has failed on {{ $labels.node }}"
+          description: Its I/O fails until its pod is replaced. The events of the pod have the cause.
+
+      - alert: CinderblockDeviceDisconnected
+        expr: nbd_device_state{state="reconnecting"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The volume {{ $labels.volume }} has no connection on {{ $labels.node }}"
+          description: Its I/O waits. Check the cluster, and the network of this machine.
+
+      - alert: CinderblockKubeDutyFails
+        expr: nbd_kube_duty_failing == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "nbd-kube cannot look after {{ $labels.duty }}"
+          description: Its log has the reason. I/O continues.
+
+      - alert: CinderblockKubeDeletionsSuspended
+        expr: nbd_kube_deletions_suspended == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "nbd-kube moves no pods away from lost machines"
+          description: Too many machines are not ready. Check them and the API server.
+
+      - alert: CinderblockKubeUpdateBlocked
+        expr: nbd_kube_update_blocked == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The update of the nodes has stopped"
+          description: The event UpdateBlocked has the reason.
+
+      # A pod that cannot start is no target. The hour ends the alert after a wanted removal.
+      - alert: CinderblockKubeMissing
+        expr: >-
+          group by (cluster, namespace) (max_over_time(up{job="nbd-kube"}[1h]))
+          unless on (cluster, namespace) up{job="nbd-kube"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: nbd-kube does not run
+          description: Pods stay on lost machines, and certificates are not renewed.

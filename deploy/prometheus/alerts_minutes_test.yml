@@ -157,3 +157,38 @@ tests:
         exp_samples:
           - {labels: '{}', value: 1}
       - {expr: 'ALERTS{alertname="CinderblockPlacementBlocked"}', eval_time: 15m, exp_samples: []}
+
+  - name: a failed device counts, but neither a short reconnect nor a migration
+    interval: 1m
+    input_series:
+      - {series: 'nbd_device_state{volume="a",state="failed"}', values: '1x3'}
+      - {series: 'nbd_device_state{volume="b",state="reconnecting"}', values: '1x3'}
+      - {series: 'nbd_device_state{volume="c",state="reconnecting"}', values: '_ _ 1 1'}
+      - {series: 'nbd_device_state{volume="d",state="taken_over"}', values: '1x3'}
+      - {series: 'nbd_device_state{volume="e",state="connected"}', values: '1x3'}
+    promql_expr_test:
+      - expr: count by (alertname, volume) (ALERTS{alertname=~"CinderblockDevice.*", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="CinderblockDeviceFailed",volume="a"}', value: 1}
+          - {labels: '{alertname="CinderblockDeviceDisconnected",volume="b"}', value: 1}
+
+  - name: lasting problems of nbd-kube count, but neither a new pod nor a normal update
+    interval: 1m
+    input_series:
+      - {series: 'nbd_kube_duty_failing{namespace="bad",duty="claims"}', values: '1x31'}
+      - {series: 'nbd_kube_deletions_suspended{namespace="bad"}', values: '1x31'}
+      - {series: 'nbd_kube_update_blocked{namespace="bad"}', values: '1x31'}
+      - {series: 'up{namespace="gone",job="nbd-kube",node="a"}', values: '1x5 stale'}
+      - {series: 'nbd_kube_duty_failing{namespace="good",duty="claims"}', values: '0x28 1x2'}
+      - {series: 'nbd_kube_update_blocked{namespace="good"}', values: '0x20 1x10'}
+      - {series: 'up{namespace="good",job="nbd-kube",node="a"}', values: '1x5 stale'}
+      - {series: 'up{namespace="good",job="nbd-kube",node="b"}', values: '_x7 1x24'}
+    promql_expr_test:
+      - expr: count by (alertname, namespace) (ALERTS{alertname=~"CinderblockKube.*", alertstate="firing"})
+        eval_time: 31m
+        exp_samples:
+          - {labels: '{alertname="CinderblockKubeDutyFails",namespace="bad"}', value: 1}
+          - {labels: '{alertname="CinderblockKubeDeletionsSuspended",namespace="bad"}', value: 1}
+          - {labels: '{alertname="CinderblockKubeUpdateBlocked",namespace="bad"}', value: 1}
+          - {labels: '{alertname="CinderblockKubeMissing",namespace="gone"}', value: 1}

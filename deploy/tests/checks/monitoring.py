@@ -46,6 +46,8 @@ def metrics_in_source() -> set[str]:
     names = set()
     for file in ROOT.glob("crates/*/src/**/*.rs"):
         text = file.read_text().split("#[cfg(test)]\nmod tests {")[0]
+        # The CSI driver writes the text of its metric itself.
+        names.update(re.findall(r"# TYPE (\w+) gauge", text))
         for kind, name in re.findall(r'\b(counter|gauge|histogram)!\(\s*"(\w+)"', text):
             names.add(name)
             if kind == "histogram":
