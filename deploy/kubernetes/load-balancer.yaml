@@ -58,11 +58,31 @@ spec:
         runAsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
+        # One machine must not get all pods. Keep maxSkew at one less than the number of replicas,
+        # so that any two machines are enough.
         - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
+          maxSkew: 2
+          minDomains: 2
+          whenUnsatisfiable: DoNotSchedule
           labelSelector:
             matchLabels: *labels
+          matchLabelKeys: [pod-template-hash]
+      # Prefers an even spread. `kubectl apply` and Helm 3 would merge a second constraint.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector: {matchLabels: *labels}
+                matchLabelKeys: [pod-template-hash]
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations:
+        # By default, the pod would stay on a lost machine for 5 minutes.
+        - {key: node.kubernetes.io/not-ready, effect: NoExecute, tolerationSeconds: 30}
+        - {key: node.kubernetes.io/unreachable, effect: NoExecute, tolerationSeconds: 30}
+        # Only a running cluster can free the space of volumes.
+        - {key: node.kubernetes.io/disk-pressure, effect: NoSchedule}
       containers:
         - name: nbd-lb
           image: cinderblock

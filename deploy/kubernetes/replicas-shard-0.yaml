@@ -81,6 +81,10 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: *labels
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations:
+        # Only a running cluster can free the space of volumes.
+        - {key: node.kubernetes.io/disk-pressure, effect: NoSchedule}
       containers:
         - name: nbd-replica
           image: cinderblock

@@ -44,6 +44,19 @@ def check_update_keeps_majority(objects: list[Document]) -> None:
             assert document["spec"]["maxUnavailable"] == 1, f"{name}: evict one pod at a time"
 
 
+def check_survives_a_machine(deployment: Document) -> None:
+    """One machine must not get all pods of a revision, and any two machines must be enough."""
+    name, pod = name_of(deployment), template(deployment)["spec"]
+    # A client-side patch would merge two constraints with the same key, and fail.
+    (rule,) = pod["topologySpreadConstraints"]
+    assert rule["whenUnsatisfiable"] == "DoNotSchedule", name
+    assert (rule["maxSkew"], rule["minDomains"]) == (deployment["spec"]["replicas"] - 1, 2), name
+    assert rule["matchLabelKeys"] == ["pod-template-hash"], name
+    # Kubernetes uses the first toleration that matches.
+    first = {it["key"]: it["tolerationSeconds"] for it in pod["tolerations"][:2]}
+    assert first == {"node.kubernetes.io/not-ready": 30, "node.kubernetes.io/unreachable": 30}, name
+
+
 def check_kubernetes(_arguments: argparse.Namespace) -> None:
     try:
         import kubernetes_validate
@@ -90,6 +103,9 @@ def check_kubernetes(_arguments: argparse.Namespace) -> None:
         assert pod["securityContext"]["runAsNonRoot"] and not pod["automountServiceAccountToken"], (
             where
         )
+        assert "node.kubernetes.io/disk-pressure" in [it["key"] for it in pod["tolerations"]], where
+        if workload["kind"] == "Deployment":
+            check_survives_a_machine(workload)
         for container in pod["containers"]:
             limits = container["securityContext"]
             assert limits["capabilities"]["drop"] == ["ALL"], where

@@ -83,7 +83,7 @@ topologySpreadConstraints:
 {{- end }}
 
 {{/*
-Also forbids that one machine gets all pods of a Deployment. Takes the root, the program and its
+Forbids that one machine gets all pods of a Deployment. Takes the root, the program and its
 values. Any two machines satisfy this rule, so a full, drained or lost third one blocks no update.
 */}}
 {{- define "cinderblock.spreadStrictly" }}
@@ -93,9 +93,8 @@ values. Any two machines satisfy this rule, so a full, drained or lost third one
   {{- $_ := set $machines (.machine | default .zone) true }}
 {{- end }}
 {{- $isPinned := hasKey ($values.nodeSelector | default dict) "kubernetes.io/hostname" }}
-{{- include "cinderblock.spread" (index . 1) }}
-    matchLabelKeys: [pod-template-hash]
-  {{- if and (gt (len $machines) 1) (gt (int $values.count) 1) (not $isPinned) }}
+{{- if and (gt (len $machines) 1) (gt (int $values.count) 1) (not $isPinned) -}}
+topologySpreadConstraints:
   - topologyKey: kubernetes.io/hostname
     maxSkew: {{ sub $values.count 1 }}
     minDomains: 2
@@ -103,7 +102,18 @@ values. Any two machines satisfy this rule, so a full, drained or lost third one
     labelSelector:
       matchLabels: { {{- include "cinderblock.labels" (index . 1) -}} }
     matchLabelKeys: [pod-template-hash]
-  {{- end }}
+# Prefers an even spread. `kubectl apply` and Helm 3 would merge a second constraint.
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector: {matchLabels: *labels}
+          matchLabelKeys: [pod-template-hash]
+{{- else }}
+{{- include "cinderblock.spread" (index . 1) }}
+{{- end }}
 {{- end }}
 
 {{/* Values for a first installation, with a node on each usable machine. */}}

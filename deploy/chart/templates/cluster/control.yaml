@@ -1,5 +1,5 @@
 {{- if .Values.cluster.enabled }}
-{{- $hasCa := (include "cinderblock.settings" . | fromJson).issuesCertificates }}
+{{- $settings := include "cinderblock.settings" . | fromJson }}
 {{- $labels := include "cinderblock.labels" "nbd-control" }}
 apiVersion: v1
 kind: Service
@@ -45,7 +45,7 @@ spec:
             - {name: NBD_CONTROL_SEALING_KEY, value: /sealing/key}
             - {name: NBD_CONTROL_STATE_DIR, value: /state}
             - {name: NBD_CONTROL_NBD, value: "nbd.{{ .Release.Namespace }}.svc:10809"}
-            {{- if $hasCa }}
+            {{- if $settings.issuesCertificates }}
             - {name: NBD_CONTROL_CA, value: /ca}
             {{- end }}
             # For `kubectl exec deployment/nbd-control -- nbdctl ...`.
@@ -68,16 +68,17 @@ spec:
             {{- if .Values.tls }}
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- end }}
-            {{- if $hasCa }}
+            {{- if $settings.issuesCertificates }}
             - {name: ca, mountPath: /ca/ca, readOnly: true}
             {{- end }}
       volumes:
-        {{- if $hasCa }}
+        {{- if $settings.issuesCertificates }}
         - {name: ca, secret: {secretName: cinderblock-ca, defaultMode: 0440}}
         {{- end }}
         - {name: tokens, secret: {secretName: {{ quote .Values.tokenSecret }}, defaultMode: 0440}}
+        # The key is read only at the start, so the pod waits until nbd-kube has created it.
         - name: sealing
-          secret: {secretName: cinderblock-sealing, defaultMode: 0440, optional: true}
+          secret: {secretName: cinderblock-sealing, defaultMode: 0440, optional: {{ not $settings.createsSecrets }}}
         - {name: state, emptyDir: {}}
         {{- if .Values.tls }}
         - {{ include "cinderblock.tlsVolume" "control" }}

@@ -55,7 +55,7 @@ spec:
           args: [--state-dir=/run/cinderblock/csi, --log-format=json]
           env:
             # If the machine is a container, its /dev is a copy that gets no new devices.
-            - {name: NBD_MOUNT_DEV, value: "true"}
+            - {name: NBD_ATTACH_MOUNT_DEV, value: "true"}
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 100m, memory: 64Mi}
@@ -80,7 +80,7 @@ spec:
             # An older image ignores these variables, but would refuse their flags. The pod declares
             # no port, because a conflict with another pod would keep it from the machine.
             - {name: NBD_CSI_HTTP, value: "$(HOST_IP):{{ $settings.driverPort }}"}
-            - {name: NBD_MOUNT_DEV, value: "true"}
+            - {name: NBD_ATTACH_MOUNT_DEV, value: "true"}
             - {name: NBD_CSI_TRIM_INTERVAL, value: {{ quote $settings.trimInterval }}}
             {{- if $settings.topology }}
             - {name: NBD_CSI_TOPOLOGY, value: "true"}

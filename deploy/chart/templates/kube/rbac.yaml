@@ -20,7 +20,7 @@ rules:
   - {apiGroups: [""], resources: [nodes], verbs: [list]}
   {{- end }}
   {{- if $settings.watchesClaims }}
-  - {apiGroups: [""], resources: [nodes, persistentvolumeclaims, persistentvolumes], verbs: [get]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get]}
   - {apiGroups: [""], resources: [pods], verbs: [list]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
   {{- end }}

@@ -50,6 +50,18 @@ fn manifests_fit_the_schemas_of_kubernetes() {
 }
 
 #[test]
+fn the_chart_renders_what_its_values_promise() {
+    let Some(helm) = conda_tool("helm") else { return skip(file!(), "needs micromamba") };
+    if python_tool("kubernetes-validate").is_none() {
+        return skip(file!(), "needs the Python package kubernetes-validate");
+    }
+    let mut script = Command::new(python());
+    script.args(["-B", "-m", "chart.rendering"]).arg(helm);
+    script.current_dir(nbd_testkit::checkout().join("deploy/tests"));
+    assert!(script.status().unwrap().success());
+}
+
+#[test]
 fn units_are_valid() {
     require_tools!["python3"];
     check("systemd");
