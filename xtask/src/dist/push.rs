@@ -53,7 +53,7 @@ impl Registry {
             process::run(Command::new("docker").arg("push").arg(&remote))
                 .with_context(|| format!("push {image}; check `docker login {}`", self.host()))?;
         }
-        // The chart has the name and the version of an image, and would replace it at the same path.
+        // At the same path, the chart would replace the image of the same name and version.
         let charts = format!("oci://{}", self.qualify("charts"));
         let mut push = Command::new(helm);
         push.arg("push").arg(chart).arg(&charts);
