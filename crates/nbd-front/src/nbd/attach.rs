@@ -87,8 +87,8 @@ struct HandshakeState {
     session: Option<SessionClient>,
     /// In `splice` mode, the connection to a replica's NBD server.
     backend: Option<Backend>,
-    /// The volume that a single writer has asked about, its ID, and the session to replace.
-    described: Option<(String, Option<WriterId>, SessionId)>,
+    /// The volume that a single writer has asked about, its ID, its mode, and what it replaces.
+    described: Option<(String, Option<WriterId>, WriterMode, SessionId)>,
 }
 
 impl HandshakeState {
@@ -335,14 +335,15 @@ async fn resolve(
         let description = standing.place.as_str().to_owned();
         return Ok(ExportInfo { description, ..export_info(front, &target, found.as_ref())? });
     }
-    if let Some((volume, writer, session)) = opened.described.take()
+    if let Some((volume, writer, mode, session)) = opened.described.take()
+        && mode.migrates() == target.mode.migrates()
         && volume == target.volume
         && (writer == target.writer() || !standing.is_waiting)
     {
         standing.replaces = session;
     }
     if purpose == ResolvePurpose::Describe {
-        let described = (target.volume.to_owned(), target.writer(), standing.replaces);
+        let described = (target.volume.to_owned(), target.writer(), target.mode, standing.replaces);
         opened.described = target.is_single().then_some(described);
         return export_info(front, &target, found.as_ref());
     }

@@ -114,7 +114,7 @@ pub(super) async fn standing(
     loop {
         let state = shard.writer(volume).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
         if state.level >= level {
-            let replaces = state.queue.replaced_by(state.right, target.writer());
+            let replaces = state.queue.replaced_by(state.right, target.writer(), target.mode);
             let place = state.queue.place_of(state.right, target.writer());
             return Ok(Standing { replaces, is_waiting: state.queue.is_waiting(replaces), place });
         }

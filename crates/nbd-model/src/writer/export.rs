@@ -31,6 +31,12 @@ pub enum WriterMode {
 }
 
 impl WriterMode {
+    /// Whether the writer asks for an entry that permits followers.
+    #[must_use]
+    pub const fn migrates(self) -> bool {
+        matches!(self, Self::Migratable | Self::Incoming)
+    }
+
     /// The text after the writer ID.
     #[must_use]
     pub const fn suffix(self) -> &'static str {

@@ -1,10 +1,10 @@
 //! The writers that wait behind the holder of a volume, and their stored form.
 //!
 //! ```text
-//! queue: | migratable u8 | waiting u8 | their rights | IDs u128 that were taken over |
+//! queue: | migratable u8 | claims u32 | waiting u8 | their rights | taken-over IDs u128 |
 //! ```
 
-use super::{Place, WriteRight, WriterId};
+use super::{Place, WriteRight, WriterId, WriterMode};
 use crate::ids::SessionId;
 use crate::input::Input;
 
@@ -16,6 +16,8 @@ pub const WRITERS_MAX: usize = 8;
 pub struct WriterQueue {
     /// Whether the holder permits followers. A waiting writer always does.
     pub is_migratable: bool,
+    /// Counts the admitted claims of migratable and incoming writers. Nothing resets it.
+    pub claims: u32,
     /// The writers that only read so far, oldest first. Each has an ID.
     pub waiting: Vec<WriteRight>,
     /// The last [`WRITERS_MAX`] writers that a take-over has ended, oldest first.
@@ -35,9 +37,23 @@ impl WriterQueue {
     }
 
     /// The session that a claim of `writer` must name: that of its own entry, or of the holder.
+    ///
+    /// A waiting writer comes and goes while the holder's session stays. So a new writer that
+    /// migrates mixes [`Self::claims`] into that session, and its claim is valid only once.
     #[must_use]
-    pub fn replaced_by(&self, holder: WriteRight, writer: Option<WriterId>) -> SessionId {
-        self.entry_of(holder, writer).unwrap_or(holder).session
+    pub fn replaced_by(
+        &self,
+        holder: WriteRight,
+        writer: Option<WriterId>,
+        mode: WriterMode,
+    ) -> SessionId {
+        match self.entry_of(holder, writer) {
+            Some(own) => own.session,
+            None if mode.migrates() => {
+                SessionId(holder.session.0 ^ (u128::from(self.claims) << 64))
+            }
+            None => holder.session,
+        }
     }
 
     /// Whether `session` belongs to a waiting writer.
@@ -67,7 +83,9 @@ impl WriterQueue {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let count = u8::try_from(self.waiting.len()).expect("the queue is bounded");
-        let mut out = vec![u8::from(self.is_migratable), count];
+        let mut out = vec![u8::from(self.is_migratable)];
+        out.extend(self.claims.to_le_bytes());
+        out.push(count);
         out.extend(self.waiting.iter().flat_map(|entry| entry.to_bytes()));
         out.extend(self.taken_over.iter().flat_map(|id| id.0.get().to_le_bytes()));
         out
@@ -78,8 +96,9 @@ impl WriterQueue {
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut rest = Input(bytes);
         let is_migratable = rest.u8().filter(|flag| *flag <= 1)? == 1;
+        let claims = rest.u32()?;
         let count = rest.u8().filter(|count| usize::from(*count) < WRITERS_MAX)?;
-        let mut queue = Self { is_migratable, ..Self::default() };
+        let mut queue = Self { is_migratable, claims, ..Self::default() };
         for _ in 0..count {
             queue.waiting.push(WriteRight::from_bytes(rest.take(WriteRight::BYTES)?)?);
         }
@@ -98,13 +117,14 @@ mod tests {
     fn the_stored_form_is_the_documented_one() {
         let entry = WriteRight { session: SessionId(5), writer: WriterId::new(6), is_held: true };
         let taken_over = Vec::from_iter(WriterId::new(7));
-        let queue = WriterQueue { is_migratable: true, waiting: vec![entry], taken_over };
+        let queue =
+            WriterQueue { is_migratable: true, claims: 3, waiting: vec![entry], taken_over };
         let [session, writer, old] = [5, 6, 7].map(u128::to_le_bytes);
-        let bytes = [&[1_u8, 1][..], &session, &writer, &[1], &old].concat();
+        let bytes = [&[1_u8, 3, 0, 0, 0, 1][..], &session, &writer, &[1], &old].concat();
         assert_eq!(queue.to_bytes(), bytes);
         assert_eq!(WriterQueue::from_bytes(&bytes), Some(queue));
         let too_long = [bytes.clone(), old.repeat(WRITERS_MAX)].concat();
-        for bad in [&bytes[..20], &bytes[..40], &[2, 0][..], &too_long[..]] {
+        for bad in [&bytes[..20], &bytes[..40], &[2, 0, 0, 0, 0, 0][..], &too_long[..]] {
             assert_eq!(WriterQueue::from_bytes(bad), None);
         }
     }

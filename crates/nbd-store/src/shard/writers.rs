@@ -36,7 +36,7 @@ const fn vacated(right: WriteRight) -> WriteRight {
 
 /// The queue behind a writer that starts anew.
 fn emptied(queue: &WriterQueue) -> WriterQueue {
-    WriterQueue { taken_over: queue.taken_over.clone(), ..WriterQueue::default() }
+    WriterQueue { is_migratable: false, waiting: Vec::new(), ..queue.clone() }
 }
 
 /// The writers of `volume`, with `new` in place of the entry of `session`.
@@ -98,7 +98,10 @@ impl Metadata {
         }
         let found = self.check_new_session(id, volume);
         match found.and_then(|volume| self.admit_claim(claim, mode, volume)) {
-            Ok(writers) => self.open_with(id, session, writers),
+            Ok((right, mut queue)) => {
+                queue.claims = queue.claims.wrapping_add(u32::from(mode.migrates()));
+                self.open_with(id, session, (right, queue))
+            }
             Err(rejection) => Outcome::Rejected(rejection),
         }
     }
@@ -141,7 +144,7 @@ impl Metadata {
         if is_planted(Fault::SourceResumes) {
             waiting.extend(info.writers().take(place));
         }
-        let queue = WriterQueue { is_migratable: true, waiting, taken_over };
+        let queue = WriterQueue { is_migratable: true, waiting, taken_over, ..info.queue };
         self.set_writers(volume, (WriteRight { is_held: true, ..entry }, queue));
         Outcome::SessionReplaced
     }
@@ -205,7 +208,7 @@ impl Metadata {
     ) -> Result<(WriteRight, WriterQueue), Rejection> {
         self.check_claim(claim, mode, volume)?;
         let new = WriteRight { session: claim.session, writer: claim.writer, is_held: true };
-        let is_migratable = matches!(mode, WriterMode::Migratable | WriterMode::Incoming);
+        let is_migratable = mode.migrates();
         let is_in_use = volume.writers().any(|entry| self.is_present(entry));
         // An ID that has left can return for a file system, which no host may follow.
         let keeps_entry = is_in_use || mode != WriterMode::Plain;
@@ -242,7 +245,7 @@ impl Metadata {
         }
         let (right, queue) = (volume.right, &volume.queue);
         let has_entry = queue.entry_of(right, claim.writer).is_some();
-        let migrates = matches!(mode, WriterMode::Migratable | WriterMode::Incoming);
+        let migrates = mode.migrates();
         let is_kept_out = if mode == WriterMode::Incoming {
             self.is_present(right) && !queue.is_migratable && !is_planted(Fault::TakesAnyWriter)
         } else if claim.is_of_fence() {
@@ -263,7 +266,7 @@ impl Metadata {
             Err(Rejection::Attached)
         } else if self.has_shared_writers(claim.volume) {
             Err(Rejection::SharedWriters)
-        } else if claim.replaces != queue.replaced_by(right, claim.writer) {
+        } else if claim.replaces != queue.replaced_by(right, claim.writer, mode) {
             // This check comes last, because it asks the client to try again.
             Err(Rejection::RightChanged)
         } else {

@@ -15,11 +15,26 @@ pub(super) struct Writers {
     is_migratable: bool,
     /// The latest writers that a take-over has ended. They cannot migrate again.
     overtaken: Vec<WriterId>,
+    /// How many claims of migrating writers were admitted.
+    claims: u128,
+}
+
+impl Writers {
+    fn to_replace(&self, writer: Option<WriterId>, mode: WriterMode) -> SessionId {
+        let own = self.entries.iter().find(|it| writer.is_some() && it.writer == writer);
+        let claims = if mode.migrates() { self.claims } else { 0 };
+        own.map_or(SessionId(self.entries[0].session.0 ^ (claims << 64)), |it| it.session)
+    }
 }
 
 impl Default for Writers {
     fn default() -> Self {
-        Self { entries: vec![WriteRight::NONE], is_migratable: false, overtaken: Vec::new() }
+        Self {
+            entries: vec![WriteRight::NONE],
+            is_migratable: false,
+            overtaken: Vec::new(),
+            claims: 0,
+        }
     }
 }
 
@@ -29,6 +44,18 @@ impl Ledger {
     pub fn writers(&self, volume: VolumeId) -> Vec<WriteRight> {
         let shard = self.shards.get(&volume.creator());
         shard.map(|shard| shard.model.writers_of(volume)).unwrap_or_default().entries
+    }
+
+    /// What the next claim of `writer` must name.
+    #[must_use]
+    pub fn to_replace(
+        &self,
+        volume: VolumeId,
+        writer: Option<WriterId>,
+        mode: WriterMode,
+    ) -> SessionId {
+        let shard = self.shards.get(&volume.creator());
+        shard.map_or(SessionId::NONE, |it| it.model.writers_of(volume).to_replace(writer, mode))
     }
 
     /// Whether a session has not taken its volume yet. No replica can know better.
@@ -64,7 +91,7 @@ impl Model {
         let WriterClaim { session, volume, owner, writer, replaces, .. } = *claim;
         let mut list = self.writers_of(volume);
         let own = list.entries.iter().position(|it| writer.is_some() && it.writer == writer);
-        let migrates = matches!(mode, WriterMode::Migratable | WriterMode::Incoming);
+        let migrates = mode.migrates();
         let may_run = |it: &WriteRight| self.is_open(it) || self.refuses_others(it);
         let is_in_use = list.entries.iter().any(may_run);
         let is_welcome = match mode {
@@ -80,11 +107,12 @@ impl Model {
             || self.sessions.contains_key(&session)
             || !self.volumes.contains_key(&volume)
             || self.sessions.values().any(|of| of.volume == volume && of.access == Access::Shared)
-            || replaces != list.entries[own.unwrap_or(0)].session
+            || replaces != list.to_replace(writer, mode)
         {
             return None;
         }
         let new = WriteRight { session, writer, is_held: true };
+        list.claims += u128::from(migrates);
         match own {
             Some(place) if is_in_use || mode != WriterMode::Plain => {
                 list.entries[place] = new;

@@ -295,12 +295,6 @@ impl World {
                 self.history.refused(operation);
                 self.on_operation_failed(client, operation);
             }
-            // A delayed claim can open an ended session again, with its first epoch.
-            Outcome::Rejected(Rejection::BadCommand)
-                if self.profile.migrates && self.is_replaced(client) =>
-            {
-                self.on_operation_failed(client, operation);
-            }
             Outcome::Rejected(rejection) => self.fail(FailureKind::Rejected(operation, *rejection)),
             _ => self.fail(FailureKind::AnsweredWithoutEffect(operation)),
         }

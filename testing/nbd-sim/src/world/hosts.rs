@@ -53,8 +53,7 @@ impl World {
             at.writer = WriterId::new(rng.random::<u128>() | 1);
         }
         let (session, writer, front) = (SessionId(rng.random()), at.writer, at.front);
-        let own = entries.iter().position(|entry| entry.writer == writer);
-        let (owner, replaces) = (self.owner(front), entries[own.unwrap_or(0)].session);
+        let (owner, replaces) = (self.owner(front), self.ledger.to_replace(volume, writer, mode));
         let claim = WriterClaim { session, volume, owner, writer, resumes, replaces };
         let command = match mode {
             WriterMode::Plain | WriterMode::Resume => encode_open_writer(&claim),

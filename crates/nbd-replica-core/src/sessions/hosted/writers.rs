@@ -128,8 +128,9 @@ impl HostedShard {
         let Some(info) = self.group.reader().volume(claim.volume) else { return Ok(()) };
         let place = info.queue.place_of(info.right, claim.writer);
         let is_new = place == Place::None || place == Place::TakenOver && mode == WriterMode::Plain;
+        let is_current = claim.replaces == info.queue.replaced_by(info.right, claim.writer, mode);
         // The log rejects any other claim of another writer, and that must not cost the right.
-        if is_new && !claim.resumes && claim.replaces == info.right.session {
+        if is_new && !claim.resumes && is_current {
             if mode == WriterMode::Incoming {
                 self.make_room_in_queue(&info).await?;
             } else {

@@ -7,9 +7,9 @@ use nbd_log::io::MemoryDisk;
 use nbd_model::Outcome::{Done, SessionOpened, SessionReplaced};
 use nbd_model::{
     Epoch, Labels, Outcome, Owner, Rejection, SessionId, VolumeId, WriteRight, WriterClaim,
-    WriterId, encode_close_session, encode_delete_volume, encode_end_sessions, encode_fence,
-    encode_hold_right, encode_open_reader, encode_open_session, encode_open_writer, encode_trim,
-    encode_write,
+    WriterId, WriterMode, encode_close_session, encode_delete_volume, encode_end_sessions,
+    encode_fence, encode_hold_right, encode_open_reader, encode_open_session, encode_open_writer,
+    encode_trim, encode_write,
 };
 
 use super::{SIZE, create, new_volume, propose, rejected, reopen};
@@ -41,9 +41,13 @@ impl Shard {
 
     /// The claim of a front end that has looked up the right just now.
     fn claim(&self, session: u128, writer: u128) -> WriterClaim {
+        self.claim_as(WriterMode::Plain, session, writer)
+    }
+
+    fn claim_as(&self, mode: WriterMode, session: u128, writer: u128) -> WriterClaim {
         let (session, writer) = (SessionId(session), WriterId::new(writer));
         let info = self.node.reader.volume(self.volume).unwrap();
-        let (volume, replaces) = (info.id, info.queue.replaced_by(info.right, writer));
+        let (volume, replaces) = (info.id, info.queue.replaced_by(info.right, writer, mode));
         WriterClaim { session, volume, owner: OWNER, writer, resumes: false, replaces }
     }
 

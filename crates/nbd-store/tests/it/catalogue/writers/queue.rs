@@ -9,6 +9,7 @@ use nbd_planted::{Fault, plant};
 
 use super::fills::fill;
 use super::*;
+use crate::common::branches::rollback;
 
 const C: u128 = 0xc;
 
@@ -22,12 +23,14 @@ impl Shard {
     }
 
     fn migratable(&mut self, session: u128, writer: u128) -> Outcome {
-        let command = encode_queue_writer(&self.claim(session, writer), false);
+        let command =
+            encode_queue_writer(&self.claim_as(WriterMode::Migratable, session, writer), false);
         propose(&mut self.node, command)
     }
 
     fn incoming(&mut self, session: u128, writer: u128) -> Outcome {
-        let command = encode_queue_writer(&self.claim(session, writer), true);
+        let command =
+            encode_queue_writer(&self.claim_as(WriterMode::Incoming, session, writer), true);
         propose(&mut self.node, command)
     }
 
@@ -42,6 +45,11 @@ impl Shard {
     fn disconnect(&mut self, session: u128) {
         self.close(session);
         assert_eq!(self.hold(session, false), Done);
+    }
+
+    fn force_rollback(&mut self, snapshot: VolumeId) {
+        let forced = Rollback { force: true, ..rollback(self.volume, snapshot) };
+        propose(&mut self.node, encode_rollback_volume(&forced).unwrap());
     }
 
     fn ids(&self) -> Vec<u128> {
@@ -122,6 +130,36 @@ fn a_late_take_over_has_no_effect() {
 }
 
 #[test]
+fn a_delayed_claim_brings_no_ended_writer_back() {
+    let ends: [fn(&mut Shard); 4] = [
+        |shard| _ = shard.drop_writer(2),
+        |shard| shard.fence(1),
+        |shard| shard.disconnect(2),
+        |shard| {
+            let snapshot = shard.snapshot("s").unwrap();
+            shard.force_rollback(snapshot);
+        },
+    ];
+    for end in ends {
+        let mut shard = Shard::with_fills();
+        let copies = [(1, A), (2, B), (3, C)].map(|(session, writer)| {
+            let claim = shard.claim_as(WriterMode::Incoming, session, writer);
+            let command = encode_queue_writer(&claim, writer != A);
+            assert_eq!(propose(&mut shard.node, command.clone()), SessionOpened);
+            command
+        });
+        end(&mut shard);
+        let left = shard.ids();
+        assert!(!left.contains(&B));
+        for copy in copies {
+            propose(&mut shard.node, copy);
+            assert_eq!(shard.ids(), left);
+        }
+        assert_eq!(shard.incoming(4, 0xd), SessionOpened);
+    }
+}
+
+#[test]
 fn only_the_holder_reads_under_the_lease() {
     let mut shard = Shard::with_queue();
     let leases = |it: &Shard| [1, 2, 3].map(|id| it.node.reader.is_exclusive(SessionId(id)));
@@ -137,8 +175,7 @@ fn a_fence_a_rollback_and_lost_writes_end_all_writers() {
         let idle = Rollback { volume, snapshot, keep_as: None, force: false, key: None, now_ms: 1 };
         let refused = propose(&mut shard.node, encode_rollback_volume(&idle).unwrap());
         assert_eq!(refused, rejected(Rejection::Attached));
-        let forced = Rollback { force: true, ..idle };
-        propose(&mut shard.node, encode_rollback_volume(&forced).unwrap());
+        shard.force_rollback(snapshot);
     }
     fn lose_writes(shard: &mut Shard) {
         for command in shard.node.reader.end_all_clients() {
