@@ -7,8 +7,9 @@ use bytes::Bytes;
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_model::command::{SplitOrder, encode_finish_split};
 use nbd_model::{
-    FormatLevel, Formation, LogIndex, Outcome, Rejection, ShardId, VolumeId, encode_create_volume,
-    encode_flatten_volume,
+    Epoch, FormatLevel, Formation, LogIndex, Outcome, Rejection, SessionId, ShardId, VolumeId,
+    WriterClaim, WriterId, WriterMode, encode_create_volume, encode_flatten_volume,
+    encode_queue_writer, encode_take_over, encode_write,
 };
 use nbd_store::forced::{ConfirmedShard, recover};
 use nbd_store::{
@@ -18,7 +19,7 @@ use nbd_store::{
 
 use crate::common::branches::{Expected, Step, Store, resync, whole, workload};
 use crate::common::{
-    CHUNK, CloneDisk as _, Node, Op, SESSION, SHARD, decode_change, open_session, options,
+    CHUNK, CloneDisk as _, Node, OWNER, Op, SESSION, SHARD, decode_change, open_session, options,
 };
 use crate::reset::formation;
 
@@ -202,6 +203,55 @@ fn a_mutation_takes_effect_once_across_a_split() {
     for (command, fill) in [(write(1, 1), 2), (write(3, 3), 3)] {
         assert_eq!(outcome(&mut store.node, command), Outcome::Done);
         assert_eq!(store.node.read(volume, 0, 512).unwrap(), crate::common::pattern(fill, 0, 512));
+    }
+}
+
+/// Session 2 has taken `volume` from session 1, and session 3 waits.
+fn queue_writers(store: &mut Store, volume: VolumeId) {
+    for id in 1..=3 {
+        let (session, writer) = (SessionId(id), WriterId::new(id));
+        let info = store.node.reader.volume(volume).unwrap();
+        let replaces = info.queue.replaced_by(info.right, writer, WriterMode::Incoming);
+        let claim = WriterClaim { session, volume, owner: OWNER, writer, resumes: false, replaces };
+        store.propose(encode_queue_writer(&claim, true)).unwrap();
+    }
+    store.propose(encode_take_over(SessionId(2), volume)).unwrap();
+}
+
+#[test]
+fn a_queue_of_writers_survives_a_shard_snapshot_and_a_split() {
+    let [mut store, mut receiver] = [1, 2].map(|seed| empty_at(FormatLevel::HEALING, seed));
+    names().take(5).for_each(|name| store.add_volume(&name));
+    let order = order(&store.node.reader, NEW);
+    let mut probe = Node::open(&store.disk.after_crash_as(CrashStyle::Kept, 0)).unwrap();
+    assert_eq!(outcome(&mut probe, order.encode()), Outcome::ShardSplit);
+    let mut ids = store.expected.volumes.keys().copied();
+    let volume = ids.find(|id| probe.reader.volume(*id).is_none()).unwrap();
+    queue_writers(&mut store, volume);
+    let queue = store.node.reader.volume(volume).unwrap().queue;
+    store.run(&[Step::Checkpoint]);
+    resync(&mut store, &mut receiver, |_| ());
+
+    let take_over = || encode_take_over(SessionId(3), volume);
+    store.propose(order.encode()).unwrap();
+    assert_eq!(outcome(&mut store.node, take_over()), Outcome::Rejected(Rejection::Moved));
+    store.run(&[Step::Checkpoint]);
+    let RecoveredShard { writer, reader, .. } = store.node.checkpointer.take_new_shards().remove(0);
+    (store.node.index, store.node.writer, store.node.reader) = (reader.applied(), writer, reader);
+
+    let write = |id, seq| encode_write(SessionId(id), Epoch::FIRST, seq, volume, 0, &[1; 512]);
+    for node in [&mut receiver.node, &mut store.node] {
+        assert_eq!(node.reader.volume(volume).unwrap().queue, queue);
+        assert_eq!(node.reader.held_rights(), [2, 3].map(|id| (volume, SessionId(id))));
+        for (command, expected) in [
+            (write(3, 1), Outcome::Rejected(Rejection::ReadOnly)),
+            (write(2, 1), Outcome::Done),
+            (take_over(), Outcome::SessionReplaced),
+            (write(2, 2), Outcome::Rejected(Rejection::UnknownSession)),
+            (write(3, 2), Outcome::Done),
+        ] {
+            assert_eq!(outcome(node, command), expected);
+        }
     }
 }
 

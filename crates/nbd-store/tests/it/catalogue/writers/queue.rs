@@ -197,6 +197,28 @@ fn a_fence_a_rollback_and_lost_writes_end_all_writers() {
 }
 
 #[test]
+fn a_standby_has_no_queue_until_its_promotion() {
+    const MIRROR: u128 = 0xd;
+    let mut shard = Shard::with_queue();
+    let round = shard.snapshot("round").unwrap();
+    let begin = |shard: &mut Shard| shard.begin(fill(FillKind::Standby, MIRROR), NO_ID, None);
+    shard.disconnect(1);
+    shard.disconnect(3);
+    shard.close(2);
+    assert_eq!(begin(&mut shard), rejected(Rejection::Attached), "B may be reconnecting");
+    assert_eq!(shard.hold(2, false), Done);
+    assert!(matches!(begin(&mut shard), Outcome::FillChanged(_)));
+    assert_eq!(shard.resume(4, B), rejected(Rejection::RightLost));
+    assert_eq!(shard.resume(5, MIRROR), SessionOpened);
+    assert_eq!([shard.incoming(6, B), shard.write(5)], [rejected(Rejection::Standby), Done]);
+
+    shard.force_rollback(round);
+    assert_eq!(shard.resume(7, C), rejected(Rejection::RightLost));
+    assert_eq!([shard.migratable(8, A), shard.incoming(9, B)], [SessionOpened, SessionOpened]);
+    assert_eq!([shard.take_over(9), shard.write(9)], [SessionReplaced, Done]);
+}
+
+#[test]
 fn a_named_fence_ends_no_other_writer() {
     let mut shard = Shard::with_queue();
     assert_eq!([shard.drop_writer(2), shard.write(1)], [Outcome::SessionClosed, Done]);
