@@ -71,6 +71,7 @@ struct Leader {
     /// The labels that lookups return before the first attachment, and after it.
     labels: Arc<Mutex<[Labels; 2]>>,
     lookups: Arc<AtomicUsize>,
+    reports: Arc<AtomicUsize>,
     /// The number of queries, none of which gets an answer.
     queries: Arc<AtomicUsize>,
     /// The questions for credit, none of which gets an answer by itself.
@@ -124,6 +125,9 @@ impl LocalReplica for Leader {
                 self.check_not_moved(subject)?;
             }
             self.commands.lock().push(kind);
+            if kind == LogKind::TakeOver {
+                drop(self.mailbox.lock().await);
+            }
             Ok(Outcome::SessionOpened)
         })
     }
@@ -165,7 +169,8 @@ impl LocalReplica for Leader {
     }
 
     fn report_writer(&self, _: WriterReport) -> BoxFuture<'_, Result<Option<Duration>, RunError>> {
-        Box::pin(async { Ok(None) })
+        self.reports.fetch_add(1, Ordering::Relaxed);
+        Box::pin(async { Ok(Some(Duration::from_millis(10))) })
     }
 
     fn attach(

@@ -7,7 +7,7 @@ use nbd_model::{Outcome, encode_take_over};
 use tokio::io::Interest;
 use tokio::time::Instant;
 
-use super::{Connection, ConnectionError};
+use super::{Connection, ConnectionError, WriterReports};
 use crate::limits::ABSENCE_MIN;
 use crate::route::GroupStopped;
 use crate::shard_client::SessionError;
@@ -33,6 +33,8 @@ impl Connection {
             let outcome = tokio::select! {
                 outcome = shard.run_while(&command, is_present) => outcome?,
                 _ = socket.ready(ends) => None,
+                // A full log can delay the command for longer than the timeout of silent writers.
+                () = WriterReports::run(&mut self.writer_reports, socket) => None,
                 () = self.peer_watch.until_gone(socket) => return Err(ConnectionError::MachineGone),
                 () = shutdown.cancelled() => return Err(GroupStopped.into()),
             };

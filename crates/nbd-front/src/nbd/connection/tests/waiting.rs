@@ -9,7 +9,9 @@ async fn waiting_writer() -> Fixture {
     let (client, stream) = connect().await;
     let shard = fixture.front.shards.get(SHARD).unwrap();
     let mut session = SessionClient::new(shard, VOLUME, ClientInfo::now(&"target"));
-    session.open().await.unwrap();
+    // The fake leader opens a session for any command.
+    let open = nbd_model::encode_open_reader(session.id(), VOLUME, Owner::default());
+    session.open_with(&open, true).await.unwrap();
     session.may_wait = true;
     fixture.connection = serve_session(&fixture.front, session, ReplyStyle::Simple, stream);
     fixture.client = client;
@@ -62,4 +64,15 @@ async fn a_client_that_leaves_during_an_election_takes_nothing() {
     let (connection, leader) = (&fixture.connection, &fixture.leader);
     until(|| connection.is_finished() || take_overs(leader) > 0).await;
     assert_eq!((take_overs(leader), leader.mutations()), (0, 0));
+}
+
+#[tokio::test]
+async fn a_writer_does_not_fall_silent_during_a_slow_take_over() {
+    let mut fixture = waiting_writer().await;
+    let _full = Arc::clone(&fixture.leader.mailbox).lock_owned().await;
+    fixture.write().await;
+    until(|| take_overs(&fixture.leader) > 0).await;
+    fixture.leader.reports.store(0, Ordering::Relaxed);
+    until(|| fixture.leader.reports.load(Ordering::Relaxed) > 1).await;
+    assert_eq!(fixture.leader.mutations(), 0);
 }
