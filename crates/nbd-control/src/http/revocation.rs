@@ -51,6 +51,7 @@ impl Revocation {
         }
         let labels = Labels::from_iter(volume.labels.clone());
         let mut open = sessions_of(api, shard, volume.id).await?;
+        let has_queue = open.iter().any(|session| session.waiting);
         let give_up_at = Instant::now() + REATTACH_WAIT;
         loop {
             let mut detached = HashSet::new();
@@ -58,7 +59,7 @@ impl Revocation {
                 if session.attachment.is_none() && Instant::now() < give_up_at {
                     detached.insert(id_of_bytes(&session.id));
                 } else {
-                    end(api, shard, session).await?;
+                    end(api, shard, session, has_queue).await?;
                 }
             }
             if detached.is_empty() {
@@ -99,13 +100,27 @@ async fn sessions_of(
     }
 }
 
-async fn end(api: &Scope, shard: ShardId, session: &v1::SessionView) -> Result<(), CallError> {
+async fn end(
+    api: &Scope,
+    shard: ShardId,
+    session: &v1::SessionView,
+    has_queue: bool,
+) -> Result<(), CallError> {
     // A detached session may be the owner's, whose device fails if another writer gets in first.
     let keeps_right = session.attachment.is_none();
-    let request = v1::EndSessionRequest { target: None, session: session.id.clone(), keeps_right };
     let route = Route::from(shard).following(VolumeId(session.volume));
-    match api.cluster.end_session(route, api.cluster.deadline(), request).await {
-        Ok(_) | Err(CallError::NotFound { .. }) => {}
+    // The end of a session frees only the last writer of a queue.
+    let ended = if has_queue && !keeps_right && !session.writer_id.is_empty() {
+        let (volume, writer_id) = (session.volume, session.writer_id.clone());
+        let request = v1::FenceWriterRequest { target: None, volume, writer_id };
+        api.cluster.fence_writer(route, api.cluster.deadline(), request).await.map(drop)
+    } else {
+        let session = session.id.clone();
+        let request = v1::EndSessionRequest { target: None, session, keeps_right };
+        api.cluster.end_session(route, api.cluster.deadline(), request).await.map(drop)
+    };
+    match ended {
+        Ok(()) | Err(CallError::NotFound { .. }) => {}
         Err(error) => return Err(error),
     }
     let (who, export) = (api.caller.to_string(), &session.name);

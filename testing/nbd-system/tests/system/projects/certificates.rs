@@ -179,6 +179,25 @@ fn a_revocation_frees_only_the_right_of_an_attached_grantee() {
 }
 
 #[test]
+fn a_revocation_frees_each_place_of_a_grantee_in_the_queue() {
+    let site = Site::start();
+    let attach =
+        |who: &str, id: u8| site.attach(who, &format!("shop/db@single:{id:032x},incoming"));
+    site.run("shop", "volume create shop/db --label cinderblock/access/billing=write");
+    let grantees = [1, 2].map(|id| attach("alice", id).unwrap());
+    let mut owner = attach("web", 3).unwrap();
+    site.run("shop", "volume grant shop/db billing --read");
+    for mut grantee in grantees {
+        grantee.write(0, b"one").unwrap_err();
+    }
+    let refusal = attach("alice", 4).unwrap_err().to_string();
+    assert!(refusal.contains("may only read"), "{refusal}");
+    assert_eq!(owner.read(0, 3).unwrap(), [0; 3]);
+    owner.disconnect().unwrap();
+    wait_until("a free volume", || site.attach("web", "shop/db").is_ok());
+}
+
+#[test]
 fn rules_hold_on_both_sides_of_a_split() {
     let site = Site::of(Cluster::builder().shards(&[&["n1"]]));
     let names = ["shop/db", "shop/logs"];
