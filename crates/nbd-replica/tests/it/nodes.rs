@@ -70,9 +70,14 @@ impl Nodes {
 
     /// Attaches a volume of `shard` through the first node.
     pub(crate) fn connect(&self, shard: u32) -> NbdClient {
+        self.connect_as(shard, "")
+    }
+
+    /// Like [`Self::connect`], with `suffix` after the volume's name.
+    pub(crate) fn connect_as(&self, shard: u32, suffix: &str) -> NbdClient {
         let mut names = (0..1000).map(|number| format!("volume-{number}"));
         let name = names.find(|name| shard_of(name.as_bytes(), self.shards).0 == shard).unwrap();
-        NbdClient::connect(self.nodes[0].nbd_address(), &name).unwrap()
+        NbdClient::connect(self.nodes[0].nbd_address(), &format!("{name}{suffix}")).unwrap()
     }
 
     /// Stops the last node, which first hands its shards to other leaders.

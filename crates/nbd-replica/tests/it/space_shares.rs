@@ -33,6 +33,32 @@ fn a_reserve_in_percent_stays_free_and_grows_with_the_disk() {
     nodes.stop();
 }
 
+#[test]
+fn a_waiting_writer_takes_over_on_a_full_disk() {
+    const CHUNK: u64 = 64 << 10;
+    let disks = [MemoryDisk::new(1)];
+    disks[0].set_capacity(100 * MIB);
+    let nodes = Nodes::start(&cluster(1, 1), &disks, &["--space-reserve=4MiB"]);
+    let mut filler = nodes.connect(0);
+    wait_until("space", || allocates(&mut filler, 0, MIB));
+    let mut end = MIB;
+    for len in [MIB, CHUNK] {
+        while allocates(&mut filler, end, len) {
+            end += len;
+        }
+    }
+    filler.disconnect().unwrap();
+    let [mut source, mut target] =
+        [1, 2].map(|id| nodes.connect_as(0, &format!("@single:{id:032x},incoming")));
+    source.write(0, b"one").unwrap();
+    target.write(0, b"two").unwrap();
+    source.write(0, b"one").unwrap_err();
+    assert!(!allocates(&mut target, end, 8 * MIB));
+    assert_eq!(target.read(0, 3).unwrap(), b"two");
+    drop((source, target));
+    nodes.stop();
+}
+
 /// A leader ignores the disk of a replica that does not answer within an election timeout.
 mod timed {
     use super::*;

@@ -276,3 +276,71 @@ fn a_named_fence_never_hits_another_writer() {
     assert_eq!(site.control.get("/api/v1/volumes/missing/writers").status, 404);
     successor.write(0, b"ten").unwrap();
 }
+
+#[test]
+fn a_full_queue_drops_its_oldest_silent_waiting_writer() {
+    let site = Site::start(1, TIMEOUT);
+    let [source, _living] = site.pair(1);
+    drop((source, [3, 4, 5, 6, 7, 8].map(|id| site.attach(id, "incoming"))));
+    site.wait_writers("silent", &[1, 3, 4, 5, 6, 7, 8]);
+    let _target = site.attach(9, "incoming");
+    site.wait_writers("held", &[1, 2, 4, 5, 6, 7, 8, 9]);
+    site.assert_refused(3, "resume", "lost its right");
+    site.attach(1, "resume").write(0, b"one").unwrap();
+}
+
+mod long {
+    use nbd_proto::constants::option_reply::ERR_UNSUP;
+    use nbd_system::upgrade::Release;
+    use nbd_testkit::{binary, require_tools, tools};
+
+    use super::*;
+
+    #[test]
+    fn a_queue_needs_its_format_level_and_an_old_load_balancer_serves_only_the_holder() {
+        require_tools!["zstd"];
+        let release = Release::all().into_iter().find(|it| it.name() == "a80df317");
+        let Some(release) = release.filter(|_| cfg!(target_arch = "x86_64")) else {
+            return tools::skip(file!(), "needs earlier releases, which run on x86-64");
+        };
+        let builder = Cluster::builder().replicas(1).argument("--log-segment-bytes=4MiB");
+        let mut cluster = builder.prepare();
+        let [old_node, old_balancer] = ["nbd-replica", "nbd-lb"].map(|name| {
+            let program = cluster.directory().join(name);
+            release.unpack_program(&program);
+            program
+        });
+        cluster.at_mut(0).set_program(old_node);
+        cluster.at_mut(0).start();
+        cluster.wait_for_map();
+        let mut site = Site { control: cluster.control(), balancer: cluster.balancer(), cluster };
+        site.run("volume create v --size 1MiB", 0);
+        let assert_level_too_low = |site: &Site| {
+            for mode in ["migratable", "incoming"] {
+                let (error, text) = refusal(&site.balancer.target(), &export(1, mode));
+                assert!(error == ERR_UNSUP && text.contains("nbdctl cluster upgrade"), "{text}");
+            }
+        };
+        assert_level_too_low(&site);
+        site.cluster.at_mut(0).terminate();
+        site.cluster.at_mut(0).set_program(binary("nbd-replica"));
+        site.cluster.at_mut(0).start();
+        assert_level_too_low(&site);
+        site.run("cluster upgrade", 0);
+
+        let [_, mut target] = site.pair(1);
+        let mut old = site.cluster.prepare_balancer(&[]);
+        old.set_program(old_balancer);
+        old.start();
+        for mode in ["migratable", "incoming"] {
+            assert_eq!(refusal(&old.target(), &export(3, mode)).0, ERR_INVALID);
+        }
+        assert_eq!(refusal(&old.target(), &export(2, "resume")).0, ERR_PLATFORM);
+        let mut source = old.connect(&export(1, "resume")).unwrap();
+        source.write(0, b"one").unwrap();
+        target.write(0, b"two").unwrap();
+        source.write(0, b"one").unwrap_err();
+        assert_forbidden(&old.target(), &export(1, "resume"), "lost its right");
+        assert_eq!(old.connect(&export(2, "resume")).unwrap().read(0, 3).unwrap(), b"two");
+    }
+}
