@@ -69,8 +69,10 @@ fn list(node: &Node) -> Result<Devices, Error> {
 
 fn report(attached: &Attached, table: &[Mount]) -> DeviceReport {
     let own = || table.iter().filter(|mount| mount.device() == Some(attached.device));
+    // The kubelet's mount of a `subPath` can be writable although its file system never was.
+    let of_driver = own().filter(|mount| !mount.point.iter().any(|it| it == "volume-subpaths"));
     // Only a writable mount shows that ext4 has stopped.
-    let failure = attached.failure(own().min_by_key(|mount| mount.is_read_only()));
+    let failure = attached.failure(of_driver.min_by_key(|mount| mount.is_read_only()));
     let (state, reason) = match &attached.state {
         state if state.is_taken_over() => (DeviceState::TakenOver, failure),
         State::Connected { .. } if failure.is_none() => (DeviceState::Connected, None),

@@ -105,4 +105,17 @@ unpublish db $POD
 unstage db
 reports /metrics TYPE
 if grep kubernetes/db /tmp/http.log; then die "a series remains"; fi
+
+step "a read-only claim with a subPath has not failed"
+use ext4 MULTI_NODE_READER_ONLY
+stage db
+publish db $POD
+SUBPATH=/run/kubelet/pods/first/volume-subpaths/db/app/0
+mkdir -p $SUBPATH
+mount -o bind $POD $SUBPATH
+mount -o bind,remount,rw $POD $SUBPATH
+wait_for reports /devices '"connected"'
+umount $SUBPATH
+unpublish db $POD
+unstage db
 delete db
