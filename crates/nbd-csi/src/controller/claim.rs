@@ -18,7 +18,9 @@ pub(super) fn labels(capabilities: &[VolumeCapability]) -> Result<Labels> {
     let access = Access::parse(capabilities.first(), Code::InvalidArgument)?;
     let file_system =
         access.file_system.map_or_else(|| NO_FILE_SYSTEM.to_owned(), |it| it.to_string());
-    let modes = Vec::from_iter(BTreeSet::from_iter(capabilities.iter().map(mode_name)));
+    // The order must stay, because the kubelet mounts with the first mode.
+    let mut seen = BTreeSet::new();
+    let modes = Vec::from_iter(capabilities.iter().map(mode_name).filter(|it| seen.insert(*it)));
     let mut labels = Labels::from([
         (FILE_SYSTEM_LABEL.to_owned(), file_system),
         (ACCESS_MODES_LABEL.to_owned(), modes.join(" ")),
@@ -38,5 +40,21 @@ fn mode_name(capability: &VolumeCapability) -> &'static str {
         Mode::SingleNodeSingleWriter => "ReadWriteOncePod",
         Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly => "ReadOnlyMany",
         Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter => "ReadWriteMany",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::volume_capability::{AccessMode, AccessType, BlockVolume};
+
+    #[test]
+    fn the_access_modes_keep_their_order() {
+        let modes = [Mode::SingleNodeWriter, Mode::MultiNodeReaderOnly, Mode::SingleNodeWriter];
+        let all = modes.map(|mode| VolumeCapability {
+            access_mode: Some(AccessMode { mode: mode.into() }),
+            access_type: Some(AccessType::Block(BlockVolume {})),
+        });
+        assert_eq!(labels(&all).unwrap()[ACCESS_MODES_LABEL], "ReadWriteOnce ReadOnlyMany");
     }
 }
