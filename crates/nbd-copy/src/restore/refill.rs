@@ -41,6 +41,8 @@ pub(super) struct Refill<'a> {
     others: Vec<Snapshot>,
     /// Whether this run may have changed the volume.
     pub(super) has_changed: bool,
+    /// Whether a journal may say that only the end of the fill is missing.
+    pub(super) counts_as_written: bool,
 }
 
 fn range_of(changed: &ChangedRange) -> std::ops::Range<u64> {
@@ -60,7 +62,16 @@ impl<'a> Refill<'a> {
             Failure::new(Conflict, format!("the snapshot {name} was deleted during the restore"))
         })?;
         let (present, others) = (snapshots.remove(position), snapshots);
-        Ok(Self { restore, saved, writer, present, drops_present, others, has_changed: false })
+        Ok(Self {
+            restore,
+            saved,
+            writer,
+            present,
+            drops_present,
+            others,
+            has_changed: false,
+            counts_as_written: false,
+        })
     }
 
     /// Writes what differs. Returns a snapshot instead if that has the backup's content, and

@@ -124,6 +124,34 @@ fn a_cancelled_restore_continues_in_the_next_call() {
     assert!(site.read("copy") == data);
 }
 
+// Goal: a successor takes an open volume for a restored one, once the journal says "written".
+#[test]
+fn a_restore_that_counts_as_written_never_opens_the_old_content() {
+    let (site, data) = (Site::start(), noise(1, DATA_BYTES));
+    site.write("db", &data);
+    let store = Location::Directory(site.cluster.directory().join("repository"));
+    let repository = run(Repository::init(store.create(None).unwrap(), &Key::generate())).unwrap();
+    let (all, cluster) = (Selection::default(), site.managed(progress()));
+    run(backup::to_repository(&all, &repository, None, &cluster)).unwrap().result.unwrap();
+    let directory = run(repository.volumes()).unwrap()[0];
+    let saved = run(repository.find(directory, None)).unwrap().unwrap();
+    site.write("db", &noise(2, DATA_BYTES));
+
+    let target = restore::Target { name: "db".to_owned(), is_copy: false, overwrite: true };
+    for loses_reply in [true, false] {
+        let journal: Box<restore::Journal> = Box::new(move |milestone: restore::Milestone| {
+            let is_lost = loses_reply && matches!(milestone, restore::Milestone::Written { .. });
+            let lost = Failure::new(FailureKind::Unavailable, "no reply");
+            Box::pin(std::future::ready(if is_lost { Err(lost) } else { Ok(()) }))
+        });
+        let cluster = site.managed(progress());
+        let result = run(restore::run_one(&repository, &saved, &target, &*journal, &cluster));
+        let fill = site.client().ask(&requests::volume("db")).unwrap().fill;
+        assert_eq!((result.is_err(), fill.is_some()), (loses_reply, loses_reply), "{result:?}");
+    }
+    assert!(site.read("db") == data);
+}
+
 #[test]
 fn a_missing_volume_is_a_failure_of_its_own_kind() {
     let site = Site::start();
