@@ -46,6 +46,8 @@ pub(crate) enum Cause {
     MachineLost,
     VolumeFailed,
     Update,
+    /// With several broken nodes, the disruption budget would forbid each eviction.
+    UpdateOfStuck,
 }
 
 impl Installation {
@@ -114,6 +116,7 @@ impl Installation {
                 ("machine_lost", self.api.delete(&path, &options))
             }
             Cause::VolumeFailed => ("volume_failed", self.api.delete(&path, &options)),
+            Cause::UpdateOfStuck => ("update", self.api.delete(&path, &options)),
             Cause::Update => {
                 let eviction = json!({
                     "apiVersion": "policy/v1",

@@ -6,6 +6,7 @@ use std::fmt;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 
 /// The kinds of volumes that no pod on another machine can share. Here, `csi` is an inline volume.
 const LOCAL_KINDS: [&str; 8] =
@@ -52,6 +53,15 @@ pub(crate) struct Status {
     conditions: Vec<Condition>,
     #[serde(rename = "hostIP")]
     pub(crate) host_ip: String,
+    #[serde(rename = "containerStatuses")]
+    containers: Vec<Container>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Container {
+    name: String,
+    state: Value,
 }
 
 #[derive(Debug, Deserialize)]
@@ -125,6 +135,17 @@ impl Pod {
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
             || self.metadata.deletion_grace_period_seconds == Some(0)
+    }
+
+    /// Whether `container` has not started yet, or waits after repeated crashes.
+    pub(crate) fn is_stuck(&self, container: &str) -> bool {
+        let status = self.status.containers.iter().find(|it| it.name == container);
+        let waits = status.map(|it| &it.state["waiting"]);
+        if self.status.phase == "Pending" {
+            waits.is_none_or(Value::is_object)
+        } else {
+            waits.is_some_and(|it| it["reason"] == "CrashLoopBackOff")
+        }
     }
 
     /// The kubelet sets this condition only after it has mounted all volumes.

@@ -10,6 +10,8 @@ use crate::installation::{Cause, Installation};
 use crate::machines::{are_most_unready, is_ready};
 use crate::objects::{Machine, Pod, StatefulSet};
 
+const PROGRAM: &str = "nbd-replica";
+
 const NODE_LABEL: &str = "cinderblock/node";
 
 /// Each update waits for its new pods. Only a longer wait, by default two minutes, gets an event.
@@ -34,13 +36,12 @@ impl Updates {
     }
 
     pub(crate) fn round(&mut self) -> Result<()> {
-        let sets: Vec<StatefulSet> =
-            self.site.own("apis/apps/v1", "statefulsets", "nbd-replica")?;
+        let sets: Vec<StatefulSet> = self.site.own("apis/apps/v1", "statefulsets", PROGRAM)?;
         // The status names the new revision only after the controller has seen the new template.
         if sets.iter().any(|set| set.status.observed_generation != set.metadata.generation) {
             return Ok(());
         }
-        let pods: Vec<Pod> = self.site.own("api/v1", "pods", "nbd-replica")?;
+        let pods: Vec<Pod> = self.site.own("api/v1", "pods", PROGRAM)?;
         let nodes = Vec::from_iter(sets.iter().filter_map(|set| {
             let name = set.metadata.labels.get(NODE_LABEL)?;
             let pod = pods.iter().find(|pod| pod.metadata.labels.get(NODE_LABEL) == Some(name));
@@ -50,7 +51,7 @@ impl Updates {
         gauge!("nbd_kube_nodes_outdated").set(outdated.clone().count() as f64);
         // A broken pod goes first, because the update may repair it. Two instances of the service
         // choose the same pod.
-        let next = outdated.min_by_key(|node| (node.is_available(), node.name));
+        let next = outdated.min_by_key(|node| (!node.is_stuck(), node.is_available(), node.name));
         if let Some(&Node { name, pod: Some(pod), .. }) = next
             && let Some(why) = self.evict(name, pod, &nodes)?
         {
@@ -71,12 +72,18 @@ impl Updates {
         if let Some(why) = obstacle(name, pod, nodes, &self.site.machines()?) {
             return Ok(Some(why));
         }
-        let check = self.site.control()?.ask(&requests::ok_to_stop(&[name.to_owned()]))?;
-        if !check.ok {
-            return Ok(Some(refusal(&check)));
-        }
-        match self.site.delete(pod, Cause::Update) {
-            Ok(true) => self.events.inform(pod, "NodeUpdating", "The outdated pod was evicted."),
+        // A stuck node serves nothing, and the cluster may be unable to answer without it.
+        let cause = if pod.is_stuck(PROGRAM) {
+            Cause::UpdateOfStuck
+        } else {
+            let check = self.site.control()?.ask(&requests::ok_to_stop(&[name.to_owned()]))?;
+            if !check.ok {
+                return Ok(Some(refusal(&check)));
+            }
+            Cause::Update
+        };
+        match self.site.delete(pod, cause) {
+            Ok(true) => self.events.inform(pod, "NodeUpdating", "The outdated pod is replaced."),
             Ok(false) => {}
             // The disruption budget forbids the eviction.
             Err(error) if error.status() == Some(429) => return Ok(Some(error.to_string())),
@@ -90,6 +97,10 @@ impl Node<'_> {
     fn is_outdated(&self) -> bool {
         let revision = self.pod.and_then(|pod| pod.metadata.labels.get("controller-revision-hash"));
         revision.zip(self.set.status.update_revision.as_ref()).is_some_and(|(has, new)| has != new)
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.pod.is_none_or(|pod| pod.is_stuck(PROGRAM))
     }
 
     /// A pod is available only after `minReadySeconds`, so an early crash stops the update.
@@ -111,6 +122,10 @@ fn obstacle(name: &str, pod: &Pod, nodes: &[Node<'_>], machines: &[Machine]) -> 
         Some(format!("machine {machine} is not ready. Repair it, or remove the node."))
     } else if pod.is_terminating() {
         Some("its old pod has not ended yet.".to_owned())
+    } else if pod.is_stuck(PROGRAM) {
+        // New pods need a majority to become ready, so they only have to run.
+        let other = nodes.iter().find(|node| !node.is_outdated() && node.is_stuck())?.name;
+        Some(format!("node {other} does not run. See the events and the log of its pod."))
     } else {
         let other = nodes.iter().find(|node| node.name != name && !node.is_available())?.name;
         Some(format!("node {other} is not ready. See the events and the log of its pod."))

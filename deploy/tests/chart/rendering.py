@@ -144,7 +144,7 @@ def each_workload_takes_its_values() -> None:
 
 def the_service_has_only_the_rights_of_its_duties() -> None:
     evictions = {"--update-nodes", *(f"create pods/eviction nbd-{n}-0" for n in (1, 2, 3))}
-    deletions = {"--delete-pods", "delete pods *", *evictions}
+    deletions = {"--delete-pods", "delete pods *", "delete pods nbd-1-0", *evictions}
     full = Rendering("tls=auto", "kube.networkPolicy=true").powers()
     assert deletions < full and not full & {"get secrets *", "list secrets *", "update secrets *"}
     assert "update secrets cinderblock-tokens" not in full

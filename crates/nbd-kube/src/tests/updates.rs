@@ -81,3 +81,27 @@ fn a_finished_update_raises_no_format_level_and_a_stale_status_starts_none() {
         assert!(world.changes().is_empty(), "{revision}");
     }
 }
+
+#[test]
+fn a_corrected_installation_replaces_stuck_pods_while_the_new_ones_run() {
+    let crashes =
+        json!({"name": "nbd-replica", "state": {"waiting": {"reason": "CrashLoopBackOff"}}});
+    for stuck in
+        [json!({"phase": "Pending"}), json!({"phase": "Running", "containerStatuses": [crashes]})]
+    {
+        let world = cluster(["new", "old", "old"]);
+        let delete = "DELETE /api/v1/namespaces/storage/pods/c";
+        world.set(delete, json!({}));
+        world.refuse(CHECK, 503);
+        world.edit(NODES, "/items/0/status", stuck.clone());
+        world.edit(NODES, "/items/1/status", status(false));
+        world.edit(NODES, "/items/2/status", stuck);
+        let mut duty = Updates::new(world.site());
+        duty.round().unwrap();
+        assert!(world.changes().is_empty());
+        world.edit(NODES, "/items/0/status", status(false));
+        duty.round().unwrap();
+        assert_eq!(world.changes(), [delete]);
+        assert_eq!(world.calls(delete)[0].body, json!({"preconditions": {"uid": "c"}}));
+    }
+}

@@ -60,6 +60,8 @@ rules:
     resources: [pods/eviction]
     resourceNames: [{{ join "-0, " $nodes }}-0]
     verbs: [create]
+  # Kubernetes evicts no crashing node while a second one is broken.
+  - {apiGroups: [""], resources: [pods], resourceNames: [{{ join "-0, " $nodes }}-0], verbs: [delete]}
   {{- end }}
   {{- if $settings.keepsPolicy }}
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [create]}
