@@ -2,11 +2,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use nbd_api_client::{Token, TokenError, new_agent};
 use nbd_tls::{Certificate, Tls, pem};
+use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -32,7 +34,9 @@ const JSON: &str = "application/json";
 pub(crate) struct Api {
     server: String,
     token_file: PathBuf,
-    agent: Agent,
+    ca_file: Option<PathBuf>,
+    /// The text of `ca_file`, and the agent that trusts it.
+    agent: Arc<Mutex<(Option<String>, Agent)>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -74,17 +78,32 @@ impl Api {
     pub(crate) fn open(host: &str, port: u16, account: &Path) -> anyhow::Result<Self> {
         let (token_file, ca_file) = (account.join("token"), account.join("ca.crt"));
         Token::read(&token_file)?;
-        let unreadable = || format!("cannot read {}", ca_file.display());
-        let text = fs::read_to_string(&ca_file).with_context(unreadable)?;
-        let blocks = pem::blocks(&text).with_context(unreadable)?;
-        let cas = Vec::from_iter(blocks.iter().filter_map(|block| Certificate::from_pem(block)));
-        ensure!(!cas.is_empty(), "{} has no certificate", ca_file.display());
         let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        Ok(Self::new(format!("https://{host}:{port}"), token_file, Tls::trusting(cas)))
+        let api = Self::new(format!("https://{host}:{port}"), token_file, Some(ca_file));
+        api.agent()?;
+        Ok(api)
     }
 
-    pub(crate) fn new(server: String, token_file: PathBuf, tls: Tls) -> Self {
-        Self { server, token_file, agent: new_agent(tls) }
+    pub(crate) fn new(server: String, token_file: PathBuf, ca_file: Option<PathBuf>) -> Self {
+        let agent = Arc::new(Mutex::new((None, new_agent(Tls::trusting(Vec::new())))));
+        Self { server, token_file, ca_file, agent }
+    }
+
+    /// The kubelet rewrites the file when Kubernetes gets a new CA.
+    fn agent(&self) -> anyhow::Result<Agent> {
+        let mut current = self.agent.lock();
+        if let Some(ca_file) = &self.ca_file {
+            let unreadable = || format!("cannot read {}", ca_file.display());
+            let text = fs::read_to_string(ca_file).with_context(unreadable)?;
+            if current.0.as_ref() != Some(&text) {
+                let blocks = pem::blocks(&text).with_context(unreadable)?;
+                let cas =
+                    Vec::from_iter(blocks.iter().filter_map(|block| Certificate::from_pem(block)));
+                ensure!(!cas.is_empty(), "{} has no certificate", ca_file.display());
+                *current = (Some(text), new_agent(Tls::trusting(cas)));
+            }
+        }
+        Ok(current.1.clone())
     }
 
     /// Returns `None` only if Kubernetes says that the object is missing.
@@ -163,7 +182,8 @@ impl Api {
         path: &str,
         token: &Token,
         body: Option<&Value>,
-    ) -> Result<(u16, Vec<u8>), ureq::Error> {
+    ) -> anyhow::Result<(u16, Vec<u8>)> {
+        let agent = self.agent()?;
         let request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.server))
@@ -171,8 +191,8 @@ impl Api {
             .header(CONTENT_TYPE, JSON)
             .header(AUTHORIZATION, token.header())
             .body(body.map(Value::to_string).unwrap_or_default())?;
-        let request = self.agent.configure_request(request).timeout_global(Some(TIMEOUT)).build();
-        let (head, body) = self.agent.run(request)?.into_parts();
+        let request = agent.configure_request(request).timeout_global(Some(TIMEOUT)).build();
+        let (head, body) = agent.run(request)?.into_parts();
         Ok((head.status.as_u16(), body.into_with_config().limit(REPLY_BYTES_MAX).read_to_vec()?))
     }
 }

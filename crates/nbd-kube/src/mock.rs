@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
-use nbd_tls::Tls;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
@@ -51,7 +50,7 @@ impl Mock {
         runtime.spawn(async move { axum::serve(listener, router).await });
         let token = NamedTempFile::new().unwrap();
         std::fs::write(&token, "first").unwrap();
-        let api = Api::new(format!("http://127.0.0.1:{port}"), token.path().into(), Tls::system());
+        let api = Api::new(format!("http://127.0.0.1:{port}"), token.path().into(), None);
         Self { api, port, token, calls, _runtime: runtime }
     }
 }

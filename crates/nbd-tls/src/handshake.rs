@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use crate::limits::ALERT_LINGER;
 use crate::loaded::Loaded;
-use crate::pinned::{SERVER_NAME, Servers};
+use crate::pinned::SERVER_NAME;
 use crate::records::Records;
 use crate::stream::Secured;
 use crate::verify::{Presented, Verifier, provider, time_defect};
@@ -159,7 +159,7 @@ impl Handshake {
         name: &str,
         protocol: Protocol,
     ) -> Result<Self, Refusal> {
-        let name = if loaded.servers == Servers::Named { name } else { SERVER_NAME };
+        let name = if loaded.servers.are_named() { name } else { SERVER_NAME };
         // URLs put an IPv6 address in brackets.
         let bare = name.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(bare.to_owned()).map_err(|_| {

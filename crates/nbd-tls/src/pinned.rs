@@ -12,9 +12,17 @@ pub(crate) const SERVER_NAME: &str = "join.cinderblock.internal";
 pub(crate) enum Servers {
     /// Those with a trusted certificate for the name that the client has called.
     Named,
+    /// The same, but the system's CAs do not count.
+    NamedByOwnCas,
     /// Those to which a CA of this client has given the role `control`, under any name.
     ControlApis,
     All,
+}
+
+impl Servers {
+    pub(crate) const fn are_named(self) -> bool {
+        matches!(self, Self::Named | Self::NamedByOwnCas)
+    }
 }
 
 impl Tls {
@@ -30,10 +38,10 @@ impl Tls {
         Self::with_cas(cas, Servers::ControlApis)
     }
 
-    /// Like [`system`](Self::system), for a server of another product whose CA is among `cas`.
+    /// A client for a server of another product. It checks the name, and trusts only `cas`.
     #[must_use]
     pub fn trusting(cas: Vec<Certificate>) -> Self {
-        Self::with_cas(cas, Servers::Named)
+        Self::with_cas(cas, Servers::NamedByOwnCas)
     }
 
     fn with_cas(cas: Vec<Certificate>, servers: Servers) -> Self {

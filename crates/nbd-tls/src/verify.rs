@@ -243,7 +243,7 @@ impl ServerCertVerifier for Verifier<Protocol> {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.loaded.servers != Servers::Named {
+        if !self.loaded.servers.are_named() {
             let is_accepted = self.loaded.servers == Servers::All
                 || self.check(Usage::Server, leaf, rest, now)? == Role::Control
                 || is_planted(Fault::SecretToAnyRole);
@@ -253,7 +253,7 @@ impl ServerCertVerifier for Verifier<Protocol> {
         match self.check(Usage::Server, leaf, rest, now) {
             // An HTTPS server may present `http-cert.pem`, which a public CA has signed.
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer))
-                if self.side == Protocol::Http =>
+                if self.side == Protocol::Http && self.loaded.servers == Servers::Named =>
             {
                 server_chain(&SYSTEM_ROOTS, leaf, rest, now)?;
             }
