@@ -157,11 +157,7 @@ def the_service_has_only_the_rights_of_its_duties() -> None:
 
 def the_service_starts_before_any_secret_exists() -> None:
     chart = Rendering("tls=auto")
-    assert all(
-        it["secret"]["optional"]
-        for it in chart.pod("Deployment/nbd-kube")["volumes"]
-        if "secret" in it
-    )
+    assert all(it["secret"]["optional"] for it in chart.pod("Deployment/nbd-kube")["volumes"])
     for workload in WORKLOADS.keys() & chart.objects.keys():
         for volume in chart.pod(workload)["volumes"]:
             if secret := volume.get("secret"):

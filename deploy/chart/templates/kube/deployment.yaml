@@ -63,19 +63,16 @@ spec:
           {{- include "cinderblock.resources" $kube.resources | nindent 10 }}
           ports:
             - {name: http, containerPort: 8080}
+      {{- if .Values.tls }}
           volumeMounts:
-            - {name: tmp, mountPath: /tmp}
-            {{- if .Values.tls }}
             - {name: tls, mountPath: /tls, readOnly: true}
-            {{- end }}
       volumes:
-        # Keys must not reach the machine's disk.
-        - {name: tmp, emptyDir: {medium: Memory, sizeLimit: 64Mi}}
         {{- if $settings.issuesCertificates }}
         # The pod must start without this Secret, because it creates it.
         - {name: tls, secret: {secretName: cinderblock-tls-driver, defaultMode: 0440, optional: true}}
-        {{- else if .Values.tls }}
+        {{- else }}
         # A cluster without the driver may lack the driver's Secret.
         - {{ include "cinderblock.tlsVolume" (ternary "driver" "control" .Values.driver.enabled) }}
         {{- end }}
+      {{- end }}
 {{- end }}
