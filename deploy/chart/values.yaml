@@ -105,7 +105,7 @@ kube:
   # Replaces pods whose machine is lost, or whose volume has failed. Default: true in a new
   # installation. The value false turns off all deletions, fences and evictions, also updateNodes.
   # deletePods: true
-  # A machine counts as lost once it has not been ready for this long.
+  # A machine counts as lost once it has not been ready for this long, from 1s to 24h.
   lostAfter: 45s
   # Restarts outdated nodes, one at a time.
   updateNodes: true

@@ -200,6 +200,13 @@ def the_suggested_values_render() -> None:
     assert "--issue-certificates" in result.stdout, result
 
 
+def a_time_that_the_service_refuses_does_not_render() -> None:
+    for time, code in {"0s": 1, "25h": 1, "1s": 0, "24h": 0}.items():
+        values = ",".join(["image.repository=a", *NODES, f"kube.lostAfter={time}"])
+        command = [sys.argv[1], "template", str(CHART), f"--set={values}"]
+        assert subprocess.run(command, capture_output=True).returncode == code, time
+
+
 if __name__ == "__main__":
     new_nodes_leave_space_for_the_kubelet()
     no_deployment_depends_on_one_machine()
@@ -212,3 +219,4 @@ if __name__ == "__main__":
     old_values_keep_their_behaviour()
     monitoring_uses_the_shared_files()
     the_suggested_values_render()
+    a_time_that_the_service_refuses_does_not_render()
