@@ -254,6 +254,19 @@ mod tests {
     }
 
     #[test]
+    fn a_backup_of_any_age_issues_valid_certificates() {
+        for mut bundle in [bundle_aged(900), Bundle::create("prod", "api:1").unwrap()] {
+            let mut backup = Bundle::open(bundle.files.clone()).unwrap();
+            assert!(provide(&mut bundle));
+            let mut cluster = AccessRecord(bundle.record);
+            cluster.prune();
+            assert!(provide(&mut backup));
+            cluster.merge(&backup.record).unwrap();
+            assert!(!cluster.is_revoked(&certificate(&backup).identity.serial));
+        }
+    }
+
+    #[test]
     fn an_older_or_foreign_list_takes_no_revocation_away() {
         let trust = |bundle: &Bundle, record: &Record| Trust {
             ca_certificates: bundle.signer.ca.certificate.clone(),

@@ -57,14 +57,15 @@ impl AccessRecord {
             return self.0.holders.push(copy.clone());
         };
         let own = &self.0.holders[index];
-        let is_namesake = own.role != copy.role
-            || own.project != copy.project
-            || !own.certificates.iter().any(|it| find(copy, it).is_some());
+        let is_namesake = own.role != copy.role || own.project != copy.project;
+        let is_unrelated = !own.certificates.iter().any(|it| find(copy, it).is_some());
         // What a machine has signed without knowing of a revocation must not revive the name.
         let has_missed = |it: &Issued| is_revoked(it) && !find(copy, it).is_some_and(is_revoked);
         // The record of a bundle learns of no revocation, so only that of the whole name counts.
+        // A bundle from a backup may also share no certificate with the cluster.
         let may_renew = self.is_from_bundle(own) && !own.is_revoked();
-        let is_void = is_namesake || (!may_renew && own.certificates.iter().any(has_missed));
+        let is_void = is_namesake
+            || (!may_renew && (is_unrelated || own.certificates.iter().any(has_missed)));
         let is_new = |it: &&Issued| find(own, it).is_none() && !is_forgotten(it);
         let new = Vec::from_iter(copy.certificates.iter().filter(is_new).cloned());
 
