@@ -99,6 +99,22 @@ impl Bundle {
         Ok(true)
     }
 
+    /// Drops the key of `name` if its TLS directory has a later certificate. The bundle then comes
+    /// from a backup, and this key may have been revoked since.
+    pub fn drop_replaced_key(
+        &mut self,
+        role: Role,
+        name: &str,
+        directory: &BTreeMap<String, String>,
+    ) {
+        let start = |pem: &str| nbd_tls::Certificate::from_pem(pem).map(|it| it.not_before);
+        let delivered = start(text(directory, files::key_and_certificate(role).1));
+        let own = start(text(&self.files, &certificate_file(name)));
+        if delivered.filter(|time| *time <= SystemTime::now()) > own {
+            self.files.remove(&key_file(name));
+        }
+    }
+
     /// Takes the cluster's revocation lists, and drops no revocation.
     pub fn learn(&mut self, cluster: &Trust) -> Result<(), Error> {
         let present = Trust {
@@ -263,6 +279,21 @@ mod tests {
             assert!(provide(&mut backup));
             cluster.merge(&backup.record).unwrap();
             assert!(!cluster.is_revoked(&certificate(&backup).identity.serial));
+        }
+    }
+
+    #[test]
+    fn a_backup_brings_no_replaced_key_back() {
+        let mut bundle = bundle_aged(9);
+        let mut backup = Bundle::open(bundle.files.clone()).unwrap();
+        bundle.files.remove(&key_file(NODE));
+        assert!(provide(&mut bundle));
+        let directory = bundle.directory(NODE).unwrap();
+        let directory =
+            BTreeMap::from(directory.map(|(file, pem)| (file.to_owned(), pem.to_owned())));
+        for is_due in [true, false] {
+            backup.drop_replaced_key(Role::Node, NODE, &directory);
+            assert_eq!(provide(&mut backup), is_due);
         }
     }
 

@@ -59,7 +59,10 @@ pub(crate) fn keep_certificates(
     }
     let learnt = stored.as_ref().and_then(|_| trust()).map_or(Ok(()), |it| bundle.learn(&it));
     let mut issued = Vec::new();
-    for Holder { role, name, hosts, .. } in &holders {
+    for Holder { role, name, hosts, secret } in &holders {
+        if let Some(secret) = secret.as_ref().filter(|it| mark(it) == Some(bundle.ca_id())) {
+            bundle.drop_replaced_key(*role, name, &files(secret));
+        }
         if bundle.provide(*role, name, hosts, Validity::default())? {
             issued.push(name);
         }
