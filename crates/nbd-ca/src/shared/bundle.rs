@@ -17,7 +17,7 @@ use rcgen::KeyPair;
 use super::{AccessRecord, Shared};
 use crate::record::{self, Holder, Record};
 use crate::signer::{self, Signer};
-use crate::{Error, Role, Validity, files, names, trust};
+use crate::{Authority, Error, Role, Validity, files, names, trust};
 
 /// A CA in memory. The caller must store [`files`](Self::files) before it hands out a directory.
 pub struct Bundle {
@@ -123,7 +123,7 @@ impl Bundle {
         };
         if cluster.ca_certificates != present.ca_certificates {
             return Err(Error::Refused(
-                "the data of the nodes has another CA: restore the Secrets from a backup"
+                "the cluster still has another CA: if this lasts, see the log of nbd-control"
                     .to_owned(),
             ));
         }
@@ -167,6 +167,27 @@ impl AccessRecord {
     #[must_use]
     pub fn has_bundle(&self) -> bool {
         self.shared().has_bundle
+    }
+
+    /// Changes to the CA of the bundle in `ca`, after the disks have outlasted all Secrets. Tokens
+    /// and revocations stay.
+    ///
+    /// # Errors
+    /// `tls` does not use that CA, so the bundle may be the backup of another cluster.
+    pub fn follow_bundle(&mut self, ca: &Authority, tls: &nbd_tls::Tls) -> Result<(), Error> {
+        let is_in_use =
+            |it: &Self| it.has_bundle() && tls.has_only_cas(&it.ca_certificates().concat());
+        let Some(Self(copy)) = ca.shared_copy()?.filter(is_in_use) else {
+            return Err(Error::Refused(
+                "the pods do not use the CA in the Secret cinderblock-ca: see the log of nbd-kube"
+                    .to_owned(),
+            ));
+        };
+        if self.has_bundle() && self.0.cas != copy.cas {
+            (self.0.cas, self.0.signer) = (copy.cas.clone(), copy.signer.clone());
+            self.0.crl_number += 1;
+        }
+        self.merge(&copy)
     }
 
     pub(super) fn is_from_bundle(&self, holder: &Holder) -> bool {
@@ -295,6 +316,24 @@ mod tests {
             backup.drop_replaced_key(Role::Node, NODE, &directory);
             assert_eq!(provide(&mut backup), is_due);
         }
+    }
+
+    #[test]
+    fn only_a_ca_that_the_pods_use_replaces_a_lost_one() {
+        let (old, new, dir) = (bundle_aged(0), bundle_aged(0), tempfile::tempdir().unwrap());
+        std::fs::create_dir(dir.path().join("ca")).unwrap();
+        new.record.save(&dir.path().join("ca")).unwrap();
+        let ca = Authority::open(dir.path()).unwrap();
+        let [old_tls, new_tls] = [&old, &new].map(|it| {
+            let trusted = nbd_tls::Certificate::from_pem(&it.signer.ca.certificate).unwrap();
+            nbd_tls::Tls::pinned(vec![trusted])
+        });
+        let mut cluster = AccessRecord(old.record);
+        cluster.revoke_name(NODE);
+        assert!(cluster.follow_bundle(&ca, &old_tls).is_err());
+        cluster.follow_bundle(&ca, &new_tls).unwrap();
+        assert_eq!(cluster.0.signer, new.ca_id());
+        assert!(cluster.is_revoked(&certificate(&new).identity.serial), "the node was removed");
     }
 
     #[test]

@@ -91,8 +91,8 @@ impl AccessRecord {
     pub fn rotate(&mut self, ca: &Authority) -> Result<(), Error> {
         if self.has_bundle() {
             return Err(Error::Refused(
-                "the CA of a chart with `tls: auto` cannot change: to leave it, copy the volumes \
-                 to a new installation"
+                "the CA of a chart with `tls: auto` changes only with a new installation: see \
+                 \"A lost or stolen CA\" in TLS.md"
                     .to_owned(),
             ));
         }

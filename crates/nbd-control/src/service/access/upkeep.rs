@@ -65,6 +65,15 @@ impl Api {
             return Ok(());
         }
         let Some(record) = self.access_record() else { return Ok(()) };
+        if record.has_bundle()
+            && let Some(tls) = self.tls.clone()
+            && !tls.has_only_cas(&record.ca_certificates().concat())
+        {
+            // The leader takes the change only over TLS, so the nodes trust the new CA too.
+            self.change_access(move |record, ca| Ok(record.follow_bundle(ca, &tls)?)).await?;
+            warn!("the cluster has changed to the CA of its Secrets: invite its clients again");
+            return Ok(());
+        }
         let keys = self.fetch_keys(&ca, &record).await;
         let root = self.keep_root(&ca, Arc::clone(&record)).await;
         let is_aligned = run_blocking(move || {

@@ -27,6 +27,27 @@ fn confined(root: &Path, name: &str) -> PathBuf {
     script
 }
 
+/// Makes a CA, and writes its files and the directory of each holder.
+fn create_secrets(api: &str, write: impl Fn(&str, &str, &str)) -> Bundle {
+    let mut bundle = Bundle::create("demo", api).unwrap();
+    let hosts = ["localhost", "127.0.0.1"].map(String::from);
+    for (role, name) in [
+        (Role::Node, NODE),
+        (Role::Balancer, BALANCER),
+        (Role::Control, CONTROL),
+        (Role::Client, "driver"),
+    ] {
+        bundle.provide(role, name, &hosts, Validity::default()).unwrap();
+        for (file, text) in bundle.directory(name).unwrap() {
+            write(name, file, text);
+        }
+    }
+    for (file, text) in bundle.files() {
+        write("ca", file, text);
+    }
+    bundle
+}
+
 #[test]
 fn a_cluster_with_read_only_secrets_invites_and_revokes() {
     if !Command::new("unshare").args(["-rm", "true"]).status().is_ok_and(|it| it.success()) {
@@ -40,22 +61,10 @@ fn a_cluster_with_read_only_secrets_invites_and_revokes() {
         fs::create_dir_all(secrets.join(dir)).unwrap();
         fs::write(secrets.join(dir).join(file), text).unwrap();
     };
-    let mut bundle = Bundle::create("demo", UNKNOWN_API).unwrap();
-    let hosts = ["localhost", "127.0.0.1"].map(String::from);
-    for (role, name) in [
-        (Role::Node, NODE),
-        (Role::Balancer, BALANCER),
-        (Role::Control, CONTROL),
-        (Role::Client, "driver"),
-    ] {
-        bundle.provide(role, name, &hosts, Validity::default()).unwrap();
-        for (file, text) in bundle.directory(name).unwrap() {
-            write(name, file, text);
-        }
-    }
+    let bundle = create_secrets(UNKNOWN_API, write);
     write("token", "tokens", &format!("admin:kubernetes:{TOKEN}\n"));
     let tls = |name: &str| flag("tls", &secrets.join(name));
-    let cluster = Cluster::builder()
+    let mut cluster = Cluster::builder()
         .name("demo")
         .shards(&[&[NODE]])
         .argument("--log-segment-bytes=4MiB")
@@ -115,4 +124,18 @@ fn a_cluster_with_read_only_secrets_invites_and_revokes() {
     for log in [control.stderr(), balancer.stderr()] {
         assert!(!log.contains("Read-only file system"), "{log}");
     }
+
+    // The disk outlasts all Secrets. Only a cluster that can sign again removes a token.
+    let mut remove_token = command("token rm ops");
+    control.kill_9();
+    balancer.kill_9();
+    cluster.node_mut().kill_9();
+    fs::remove_dir_all(secrets.join("ca")).unwrap();
+    create_secrets(&api, write);
+    cluster.node_mut().start();
+    balancer.start();
+    control.start();
+    wait_until("the new CA", || remove_token.output().unwrap().status.success());
+    let target = balancer.target().with_tls(Tls::open_client(&secrets.join("driver")).unwrap());
+    assert_eq!(target.connect("vol1").unwrap().read(0, 512).unwrap(), [7; 512]);
 }
