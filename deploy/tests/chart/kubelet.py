@@ -1,82 +1,49 @@
-"""Runs the pods of the API server with their commands, variables, mounts and readiness probes.
+"""Stands in for the kubelets of all machines. It acts only while a test waits."""
 
-Each pod gets a network namespace on one bridge. A hosts file replaces DNS, and a Service leads to
-its newest pod. Only the first container runs, because the others need their images, or the
-kernel's driver. The paths of machines are empty directories.
-"""
-
-import base64
-import os
+import contextlib
+import functools
+import json
 import pathlib
-import re
 import signal
 import subprocess
-import urllib.request
+import tempfile
+import urllib.error
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from checks import Document, run
-from checks.kubernetes import name_of, selects
+from checks import Document
 
-from . import NAMESPACE, start, wait_until
+from . import NAMESPACE, in_background, is_ready, wait_until
 from .control_plane import ControlPlane
+from .machine import Machine
+from .network import Network
+from .pod import Missing, Objects, Pod, content, disk_of
+from .writer import Writer
 
-
-@dataclass
-class Pod:
-    manifest: Document
-    address: str
-    directory: pathlib.Path
-    variables: dict[str, str] = field(default_factory=dict)
-    # The words that run a command in the container.
-    enter: list[str] = field(default_factory=list)
-    process: subprocess.Popen[bytes] | None = None
-    is_ready: bool = False
-
-    @property
-    def container(self) -> Document:
-        return dict(self.manifest["spec"]["containers"][0])
-
-    @property
-    def command(self) -> list[str]:
-        words = self.container["command"] + self.container.get("args", [])
-        return [re.sub(r"\$\((\w+)\)", lambda it: self.variables[it[1]], word) for word in words]
-
-    def run(self, *command: str) -> str:
-        return run(*self.enter, *command)
-
-    def kill(self) -> None:
-        if self.process and self.process.poll() is None:
-            os.killpg(self.process.pid, signal.SIGKILL)
-            self.process.wait()
-
-    def passes_probe(self) -> bool:
-        probe = self.container.get("readinessProbe", {}).get("httpGet")
-        if not probe:
-            return (self.directory / "socket/csi.sock").exists()
-        ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
-        url = f"http://{self.address}:{ports[probe['port']]}{probe['path']}"
-        try:
-            with urllib.request.urlopen(url, timeout=3):
-                return True
-        except OSError:
-            return False
+LONG_AGO = "2020-01-01T00:00:00Z"
+DRIVER_PORT = 9819
 
 
 class Kubelet:
-    def __init__(self, api: ControlPlane, directory: pathlib.Path, nbdctl: str) -> None:
-        self.api, self.directory, self.nbdctl = api, directory, nbdctl
+    def __init__(self, api: ControlPlane, network: Network, nbdctl: str) -> None:
+        self.api, self.network, self.nbdctl = api, network, nbdctl
+        # The programs of earlier images, by tag.
+        self.programs: dict[str, str] = {}
+        self.machines = {it.name: it for it in (Machine(api, n) for n in (1, 2, 3, 4))}
         # By UID, oldest first.
         self.pods: dict[str, Pod] = {}
-        self.addresses = (f"10.1.0.{host}" for host in range(2, 255))
-        self.hosts = ""
-        # For the names of network namespaces.
-        run("mount", "--no-mtab", "-t", "tmpfs", "run", "/run")
-        ip("link add name pods address 02:00:00:00:00:01 up type bridge")
-        ip("address add 10.1.0.1/16 dev pods")
+
+    def pods_of(self, prefix: str) -> list[Pod]:
+        """Leaves out the pods that stop, or that have no kubelet."""
+        pods = (pod for pod in self.pods.values() if pod.machine.has_kubelet and not pod.kill_at)
+        return [pod for pod in pods if pod.name.startswith(prefix)]
 
     def pod(self, prefix: str) -> Pod:
-        return next(pod for pod in self.pods.values() if name_of(pod.manifest).startswith(prefix))
+        return max(self.pods_of(prefix), key=lambda pod: pod.is_ready)
+
+    def secret(self, name: str) -> dict[str, str]:
+        return content(self.api.objects, "secrets", {"name": name})
 
     def run_until(self, what: str, holds: Callable[[], object]) -> None:
         def step() -> object:
@@ -85,117 +52,86 @@ class Kubelet:
 
         wait_until(what, step)
 
-    def run_until_ready(self, count: int) -> None:
-        self.run_until(
-            f"exactly {count} pods are ready",
-            lambda: [pod.is_ready for pod in self.pods.values()] == [True] * count,
-        )
+    def run(self, *command: str, meanwhile: Callable[[], None] = lambda: None) -> None:
+        """Runs a command that succeeds only if the kubelets work."""
+        with tempfile.TemporaryFile("w+") as output:
+            process = subprocess.Popen(command, stdout=output, stderr=output)
+            meanwhile()
+            self.run_until(f"{command} ends", lambda: process.poll() is not None)
+            output.seek(0)
+            assert process.returncode == 0, f"{command}\n{output.read()}"
 
     def sync(self) -> None:
-        wanted = {pod["metadata"]["uid"]: pod for pod in self.api.objects("pods").values()}
+        objects = functools.cache(self.api.objects)
+        wanted = {pod["metadata"]["uid"]: pod for pod in objects("pods").values()}
         for uid in self.pods.keys() - wanted.keys():
-            gone = self.pods.pop(uid)
-            gone.kill()
-            ip(f"link delete dev v{gone.address}")
-        for uid in wanted.keys() - self.pods.keys():
-            if self.has_its_claims(wanted[uid]):
-                self.pods[uid] = self.create(wanted[uid])
-        self.publish_services()
-        for pod in self.pods.values():
-            if not pod.process or pod.process.poll() is not None:
-                log = self.directory / f"{name_of(pod.manifest)}.log"
-                pod.process = start(log, *pod.enter, *pod.command)
-            elif not pod.is_ready and pod.passes_probe():
-                self.report_ready(pod)
+            if self.pods[uid].machine.has_kubelet:
+                gone = self.pods.pop(uid)
+                gone.stop()
+                gone.send(signal.SIGKILL)
+        for uid, manifest in wanted.items():
+            machine = self.machines.get(manifest["spec"].get("nodeName"))
+            if uid in self.pods:
+                self.pods[uid].manifest = manifest
+            elif machine and machine.has_kubelet:
+                is_on_host = manifest["spec"].get("hostNetwork")
+                address = machine.address if is_on_host else self.network.add_pod()
+                self.pods[uid] = Pod(manifest, machine, address)
+        pods = [pod for pod in self.pods.values() if pod.uid in wanted]
+        self.network.publish(objects("services"), {pod.address: pod.manifest for pod in pods})
+        for pod in pods:
+            try:
+                if pod.machine.has_kubelet:
+                    self.sync_pod(pod, objects)
+            except urllib.error.HTTPError as error:
+                # The pod can be deleted or replaced at any time.
+                if error.code not in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
+                    raise
 
-    def has_its_claims(self, manifest: Document) -> bool:
-        claims = self.api.objects("persistentvolumeclaims")
-        used = (it.get("persistentVolumeClaim") for it in manifest["spec"].get("volumes", []))
-        return all(claims[it["claimName"]]["status"]["phase"] == "Bound" for it in used if it)
+    def sync_pod(self, pod: Pod, objects: Objects) -> None:
+        metadata, path = pod.manifest["metadata"], f"{pod.namespace}/pods/{pod.name}"
+        if "deletionTimestamp" in metadata:
+            pod.stop()
+            if not pod.is_running():
+                options = {"gracePeriodSeconds": 0, "preconditions": {"uid": pod.uid}}
+                self.api.send("DELETE", path, options)
+            return
+        if metadata["namespace"] == NAMESPACE:
+            tag = pod.container["image"].split(":")[-1]
+            with contextlib.suppress(Missing):
+                pod.keep_running(objects, self.programs.get(tag, self.nbdctl))
+        elif pod.writer:
+            pod.is_ready = pod.writer.is_attached
+        else:
+            volume = disk_of(objects, pod.manifest["spec"]["volumes"][0])["csi"]["volumeHandle"]
+            pod.writer = Writer(volume, pod.machine.name, self.driver_tls())
+        phase = "Running" if pod.process or pod.is_ready else "Pending"
+        if (phase, pod.is_ready) != (pod.manifest["status"]["phase"], is_ready(pod.manifest)):
+            # An old time spares the test each wait for minReadySeconds.
+            ready = {"type": "Ready", "status": str(pod.is_ready), "lastTransitionTime": LONG_AGO}
+            status = {"phase": phase, "conditions": [ready], **pod.addresses()}
+            version = {"resourceVersion": metadata["resourceVersion"]}
+            self.api.send("PATCH", f"{path}/status", {"metadata": version, "status": status})
 
-    def create(self, manifest: Document) -> Pod:
-        address = next(self.addresses)
-        pod = Pod(manifest, address, self.directory / address)
-        ip(f"netns add {address}")
-        ip(f"link add name v{address} up master pods type veth peer name eth0 netns {address}")
-        for step in [f"address add {address}/16 dev eth0", "link set eth0 up", "link set lo up"]:
-            ip(f"-netns {address} {step}")
-        pod.variables = self.variables(pod)
-        pod.enter = ["nsenter", f"--net=/run/netns/{address}", "bwrap", "--clearenv"]
-        pod.enter += ["--unshare-uts", "--hostname", name_of(manifest), "--cap-drop", "ALL"]
-        pod.enter += ["--proc", "/proc", "--ro-bind", f"{self.directory}/hosts", "/etc/hosts"]
-        for libraries in ["/usr/lib", "/lib", "/lib64"]:
-            pod.enter += ["--ro-bind-try", libraries, libraries]
-        for program in ["nbdctl", "nbd-replica", "nbd-lb", "nbd-control"]:
-            pod.enter += ["--ro-bind", self.nbdctl, f"/bin/{program}"]
-        for name, value in pod.variables.items():
-            pod.enter += ["--setenv", name, value]
-        volumes = {volume["name"]: volume for volume in manifest["spec"].get("volumes", [])}
-        for mount in pod.container.get("volumeMounts", []):
-            option = "--ro-bind" if mount.get("readOnly") else "--bind"
-            pod.enter += [option, self.prepare(pod, volumes[mount["name"]]), mount["mountPath"]]
-        pod.enter += ["--dev", "/dev", "--remount-ro", "/"]
-        return pod
+    def driver_tls(self) -> pathlib.Path | None:
+        directory = self.pod("nbd-csi-node").directory / "tls"
+        return directory if directory.exists() else None
 
-    def variables(self, pod: Pod) -> dict[str, str]:
-        variables = {"PATH": "/bin"}
-        if pod.manifest["spec"]["enableServiceLinks"]:
-            variables["NBD_SERVICE_HOST"] = self.api.objects("services")["nbd"]["spec"]["clusterIP"]
-        for source in pod.container.get("envFrom", []):
-            variables |= self.api.objects("configmaps")[source["configMapRef"]["name"]]["data"]
-        for variable in pod.container.get("env", []):
-            match variable.get("valueFrom"):
-                case {"secretKeyRef": {"name": secret, "key": key, "optional": True}}:
-                    value = self.secret(secret).get(key, "")
-                case {"secretKeyRef": {"name": secret, "key": key}}:
-                    value = self.secret(secret)[key]
-                case {"fieldRef": {"fieldPath": "spec.nodeName"}}:
-                    value = "machine-1"
-                case _:
-                    value = variable["value"]
-            variables[variable["name"]] = value
-        return variables
+    def report_devices(self, machine: Machine) -> None:
+        """Takes the port of the machine's driver, which knows nothing of the writers."""
+        pods = self.pods
 
-    def prepare(self, pod: Pod, volume: Document) -> str:
-        """Returns the directory with the content of a volume."""
-        directory = pod.directory / volume["name"]
-        if source := volume.get("persistentVolumeClaim"):
-            claim = self.api.objects("persistentvolumeclaims")[source["claimName"]]
-            disk = self.api.objects("persistentvolumes")[claim["spec"]["volumeName"]]
-            directory = self.directory / disk["spec"]["hostPath"]["path"].lstrip("/")
-        directory.mkdir(parents=True, exist_ok=True)
-        if source := volume.get("secret"):
-            data = self.secret(source["secretName"])
-            for item in source.get("items") or [{"key": key, "path": key} for key in data]:
-                (directory / item["path"]).write_text(data[item["key"]])
-                (directory / item["path"]).chmod(source["defaultMode"])
-        return str(directory)
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                local = [pod for pod in list(pods.values()) if pod.machine is machine]
+                devices = [device(pod.uid, pod.writer) for pod in local if pod.writer]
+                self.send_response_only(200 if self.path == "/devices" else 404)
+                self.end_headers()
+                self.wfile.write(json.dumps({"machine": machine.name, "devices": devices}).encode())
 
-    def secret(self, name: str) -> dict[str, str]:
-        data = self.api.objects("secrets")[name]["data"]
-        return {key: base64.b64decode(value).decode() for key, value in data.items()}
-
-    def publish_services(self) -> None:
-        hosts = "127.0.0.1 localhost\n"
-        for name, service in self.api.objects("services").items():
-            selector = service["spec"].get("selector")
-            for pod in reversed(self.pods.values()):
-                if selector and selects(selector, pod.manifest["metadata"]["labels"]):
-                    offered = {port["containerPort"] for port in pod.container["ports"]}
-                    assert all(port["port"] in offered for port in service["spec"]["ports"]), name
-                    hosts += f"{pod.address} {name} {name}.{NAMESPACE}.svc\n"
-                    break
-        if hosts != self.hosts:
-            (self.directory / "hosts").write_text(hosts)
-            self.hosts = hosts
-
-    def report_ready(self, pod: Pod) -> None:
-        pod.is_ready = True
-        # An old time spares the test each wait for minReadySeconds.
-        ready = {"type": "Ready", "status": "True", "lastTransitionTime": "2020-01-01T00:00:00Z"}
-        path = f"/api/v1/namespaces/{NAMESPACE}/pods/{name_of(pod.manifest)}/status"
-        self.api.send("PATCH", path, {"status": {"phase": "Running", "conditions": [ready]}})
+        in_background(ThreadingHTTPServer((machine.address, DRIVER_PORT), Handler).serve_forever)
 
 
-def ip(words: str) -> None:
-    run("ip", *words.split())
+def device(pod: str, writer: Writer) -> Document:
+    state = {"state": "failed" if writer.failure else "connected", "reason": writer.failure}
+    return {"volume": writer.volume, "device": "/dev/nbd128", "pods": [pod], **state}

@@ -1,9 +1,10 @@
 //! Validates the files under `deploy/` with `deploy/tests/check.py` and `deploy/tests/chart`. A
 //! check is skipped if its tool is missing.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use nbd_system::upgrade::Release;
 use nbd_testkit::require_tools;
 use nbd_testkit::tools::{conda_tool, python_tool, skip};
 
@@ -87,6 +88,38 @@ fn a_mount_at_boot_waits_for_the_attach() {
 
 #[test]
 fn the_chart_runs_a_cluster_and_keeps_its_data() {
+    run_chart("life", tempfile::tempdir().unwrap().path());
+}
+
+#[test]
+fn the_chart_secures_and_updates_a_cluster_and_restores_a_claim() {
+    run_chart("unattended", tempfile::tempdir().unwrap().path());
+}
+
+#[test]
+fn the_chart_replaces_the_pods_of_lost_machines_and_failed_volumes() {
+    run_chart("failures", tempfile::tempdir().unwrap().path());
+}
+
+#[test]
+fn the_chart_upgrades_an_earlier_release_with_its_values() {
+    require_tools!["git", "zstd"];
+    let release = Release::all().into_iter().find(|it| it.name() == "a80df317");
+    let Some(release) = release.filter(|_| cfg!(target_arch = "x86_64")) else {
+        return skip(file!(), "needs earlier releases, which run on x86-64");
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let mut git = Command::new("git");
+    git.args(["archive", "--prefix=cinderblock/", "--output"]);
+    git.arg(directory.path().join("earlier.tgz")).arg(format!("{}:deploy/chart", release.name()));
+    if !git.current_dir(nbd_testkit::checkout()).status().unwrap().success() {
+        return skip(file!(), "needs the history of the repository");
+    }
+    release.unpack_program(&directory.path().join("earlier"));
+    run_chart("upgrade", directory.path());
+}
+
+fn run_chart(scenario: &str, directory: &Path) {
     require_tools!["python3", "unshare", "ip", "bwrap", "openssl"];
     let Some(helm) = conda_tool("helm") else { return skip(file!(), "needs micromamba") };
     // The namespaces have no route to the outside, and all their processes end with the script.
@@ -105,9 +138,9 @@ fn the_chart_runs_a_cluster_and_keeps_its_data() {
     if !isolated("true").status().unwrap().success() {
         return skip(file!(), "needs user namespaces");
     }
-    let directory = tempfile::tempdir().unwrap();
     let mut script = isolated("python3");
-    script.args(["-B", "-m", "chart"]).current_dir(nbd_testkit::checkout().join("deploy/tests"));
-    script.arg(nbd_testkit::binary("nbdctl")).arg(helm.parent().unwrap()).arg(directory.path());
+    script.args(["-B", "-m", "chart", scenario]);
+    script.current_dir(nbd_testkit::checkout().join("deploy/tests"));
+    script.arg(nbd_testkit::binary("nbdctl")).arg(helm.parent().unwrap()).arg(directory);
     assert!(script.status().unwrap().success());
 }
