@@ -41,8 +41,8 @@ pub(super) struct Refill<'a> {
     others: Vec<Snapshot>,
     /// Whether this run may have changed the volume.
     pub(super) has_changed: bool,
-    /// Whether a journal may say that only the end of the fill is missing.
-    pub(super) counts_as_written: bool,
+    /// Whether a journal says that this restore has closed the volume.
+    pub(super) is_in_journal: bool,
 }
 
 fn range_of(changed: &ChangedRange) -> std::ops::Range<u64> {
@@ -70,7 +70,7 @@ impl<'a> Refill<'a> {
             drops_present,
             others,
             has_changed: false,
-            counts_as_written: false,
+            is_in_journal: false,
         })
     }
 

@@ -312,6 +312,7 @@ impl Restore<'_> {
         let saved_as = if keeps_previous { Some(name) } else { kept.clone().map(|it| it.name) };
         let completed = async {
             self.reach(Milestone::Begun { is_resumed: is_begun }).await?;
+            refill.is_in_journal = self.journal.is_some();
             self.complete(saved, &mut refill, was_whole, saved_as.as_ref()).await
         };
         let is_changed = match completed.await {
@@ -349,7 +350,6 @@ impl Restore<'_> {
                 self.finish(saved, &now).await?;
             }
             let saved_as = saved_as.filter(|_| is_changed).cloned();
-            refill.counts_as_written = self.journal.is_some();
             self.reach(Milestone::Written { saved_as }).await?;
             match refill.writer.end_fill(base.as_ref().map(|base| base.id.as_str())).await {
                 Ok(_) => return Ok((!is_equal).then_some(is_changed)),
@@ -358,7 +358,6 @@ impl Restore<'_> {
                 Err(failure) => return Err(failure),
             }
             self.reach(Milestone::Begun { is_resumed: true }).await?;
-            refill.counts_as_written = false;
             refill.refresh().await?;
             may_roll_back = false;
         }
@@ -498,8 +497,8 @@ async fn give_up(
     // An end whose response was lost may have taken effect, and a second one would seem to succeed.
     let is_held = writer.confirm().await.is_ok();
     let ended = match kept {
-        // The next attempt would take the open volume for a restored one.
-        _ if refill.counts_as_written && failure.kind() == Unavailable => false,
+        // The next attempt continues only in a volume that has stayed closed.
+        _ if refill.is_in_journal && failure.kind() == Unavailable => false,
         _ if is_held && was_whole && !refill.has_changed => writer.end_fill(None).await.is_ok(),
         Some(kept) if is_held && failure.kind() != Unavailable => {
             writer.end_fill(Some(&kept.id)).await.is_ok()
