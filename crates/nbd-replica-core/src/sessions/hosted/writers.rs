@@ -204,10 +204,6 @@ impl HostedShard {
         Ok(())
     }
 
-    pub fn right(&self, volume: VolumeId) -> WriteRight {
-        self.group.reader().volume(volume).map_or(WriteRight::NONE, |volume| volume.right)
-    }
-
     /// Whether a load balancer of an earlier release has taken over the session. Such a load
     /// balancer sends no reports, so its attachment must count instead.
     pub fn cannot_report(&self, session: SessionId) -> bool {
