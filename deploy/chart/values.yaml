@@ -109,6 +109,8 @@ kube:
   lostAfter: 45s
   # Restarts outdated nodes, one at a time.
   updateNodes: true
+  # With `tls: auto`, more names or addresses under which clients reach NBD or the control API.
+  hosts: []
   # Keeps a NetworkPolicy that lets only the machines and our pods reach the load balancers.
   networkPolicy: false
 

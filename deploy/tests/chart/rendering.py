@@ -156,7 +156,8 @@ def the_service_has_only_the_rights_of_its_duties() -> None:
 
 
 def the_service_starts_before_any_secret_exists() -> None:
-    chart = Rendering("tls=auto")
+    chart = Rendering("tls=auto", "kube.hosts={storage.example}")
+    assert "--host=storage.example" in chart.powers()
     assert all(it["secret"]["optional"] for it in chart.pod("Deployment/nbd-kube")["volumes"])
     for workload in WORKLOADS.keys() & chart.objects.keys():
         for volume in chart.pod(workload)["volumes"]:

@@ -51,6 +51,9 @@ spec:
             {{- if $settings.issuesCertificates }}
             - --issue-certificates
             - --nodes={{ include "cinderblock.nodes" . | fromJson | keys | sortAlpha | join "," }}
+            {{- range $kube.hosts }}
+            - {{ print "--host=" . | quote }}
+            {{- end }}
             {{- with (.Values.cluster.env).NBD_CLUSTER }}
             - {{ print "--cluster-name=" . | quote }}
             {{- end }}
