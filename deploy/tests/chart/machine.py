@@ -29,7 +29,8 @@ class Machine:
         }
         node = {"metadata": {"name": self.name, "labels": labels}, "status": status}
         api.send("POST", "/api/v1/nodes", node)
-        api.send("POST", LEASES, {"metadata": {"name": self.name}})
+        # Once the controller has seen a lease without a time, it ignores all renewals.
+        api.send("POST", LEASES, {"metadata": {"name": self.name}, "spec": {"renewTime": now()}})
         self.report("Ready", is_ready)
         in_background(self.send_heartbeats)
 
@@ -42,6 +43,8 @@ class Machine:
     def report(self, kind: str, holds: bool) -> None:
         """Sets a condition, which the controllers turn into a taint."""
         condition = {"type": kind, "status": str(holds), "lastTransitionTime": now()}
+        # Otherwise the controller can take a returned machine for lost before its next heartbeat.
+        condition["lastHeartbeatTime"] = now()
         status = {"conditions": [condition]}
         self.api.send("PATCH", f"/api/v1/nodes/{self.name}/status", {"status": status})
 
