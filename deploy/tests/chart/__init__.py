@@ -4,7 +4,8 @@
 - `kubelet`, `machine`, `pod`, `network` and `writer` stand in for the machines.
 - `release` and `application` are what a user installs.
 - `refusals` lists values that Helm must refuse.
-- `life`, `unattended`, `failures` and `upgrade` are the scenarios. `__main__` runs one of them.
+- `life`, `unattended`, `failures`, `real_kubelet` and `upgrade` are the scenarios.
+- `__main__` runs one of them.
 """
 
 import contextlib

@@ -10,13 +10,14 @@ import pathlib
 import subprocess
 import sys
 
-from . import failures, life, unattended, upgrade
+from . import failures, life, real_kubelet, unattended, upgrade
 from .release import Release
 
 SCENARIOS = {
     "life": life.scenario,
     "unattended": unattended.scenario,
     "failures": failures.scenario,
+    "real-kubelet": real_kubelet.scenario,
     "upgrade": upgrade.scenario,
 }
 
@@ -24,9 +25,10 @@ SCENARIOS = {
 def main(scenario: str, nbdctl: str, tools: str, home: str) -> None:
     assert os.getpid() == 1 and scenario in SCENARIOS, __doc__
     path = f"{os.path.dirname(nbdctl)}:{tools}:{os.environ['PATH']}:/usr/sbin"
+    cache = {it: os.environ[it] for it in os.environ.keys() & {"KNBD_CACHE", "CARGO_TARGET_DIR"}}
     # The developer's proxies and settings for Helm must not apply.
     os.environ.clear()
-    os.environ.update(PATH=path, HOME=home)
+    os.environ.update(cache, PATH=path, HOME=home)
     directory = pathlib.Path(home)
     try:
         SCENARIOS[scenario](Release(directory, nbdctl))

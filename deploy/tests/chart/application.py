@@ -1,25 +1,28 @@
 """A StatefulSet with one pod, which writes to one claim."""
 
+from checks import Document
+
 from .pod import Pod
 from .release import Release
 from .writer import VOLUME_BYTES, Connection, Refused, Writer
 
 
-def provision(release: Release, name: str) -> None:
+def provision(release: Release, name: str, mode: str = "Block") -> None:
     """Makes the call and the objects of the provisioner for a new claim."""
     kind = release.api.objects("storageclasses", "/apis/storage.k8s.io/v1")["cinderblock"]
     names = {"csi.storage.k8s.io/pvc/name": name, "csi.storage.k8s.io/pvc/namespace": "default"}
+    access, length = ("block", VOLUME_BYTES) if mode == "Block" else ("mount", 32 << 20)
     request = {
         "name": f"pvc-{name}",
-        "capacity_range": {"required_bytes": VOLUME_BYTES},
-        "volume_capabilities": [{"block": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}],
+        "capacity_range": {"required_bytes": length},
+        "volume_capabilities": [{access: {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}],
         "parameters": kind.get("parameters", {}) | names,
     }
     volume = release.call_driver("nbd-csi-controller", "Controller/CreateVolume", request)["volume"]
-    size = {"storage": VOLUME_BYTES}
+    size = {"storage": length}
     both = {
         "accessModes": ["ReadWriteOnce"],
-        "volumeMode": "Block",
+        "volumeMode": mode,
         "storageClassName": "cinderblock",
     }
     csi = {"driver": kind["provisioner"], "volumeHandle": volume["volumeId"]}
@@ -28,6 +31,30 @@ def provision(release: Release, name: str) -> None:
     spec = {**both, "resources": {"requests": size}, "volumeName": f"pvc-{name}"}
     claim = {"metadata": {"name": name}, "spec": spec}
     release.api.send("POST", "/api/v1/namespaces/default/persistentvolumeclaims", claim)
+
+
+def pod_on(machine: str, claim: str) -> Document:
+    """The pod prefers this machine."""
+    place = {"key": "kubernetes.io/hostname", "operator": "In", "values": [machine]}
+    wish = {"weight": 100, "preference": {"matchExpressions": [place]}}
+    device = {"name": "data", "devicePath": "/dev/data"}
+    return {
+        "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [wish]}},
+        "containers": [{"name": "writer", "image": "writer:1", "volumeDevices": [device]}],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}],
+    }
+
+
+def create_stateful_set(release: Release, name: str, pod: Document) -> None:
+    template = {"metadata": {"labels": {"app": name}}, "spec": pod}
+    spec = {"selector": {"matchLabels": {"app": name}}, "template": template}
+    path = "/apis/apps/v1/namespaces/default/statefulsets"
+    release.api.send("POST", path, {"metadata": {"name": name}, "spec": spec})
+
+
+def reasons_of_events(release: Release, uid: str) -> set[str]:
+    events = release.api.objects("namespaces/default/events").values()
+    return {it["reason"] for it in events if it["involvedObject"].get("uid") == uid}
 
 
 class Application:
@@ -39,20 +66,7 @@ class Application:
         self.release, self.kubelet, self.name = release, release.kubelet, name
         if name not in release.api.objects("persistentvolumeclaims"):
             provision(release, name)
-        place = {"key": "kubernetes.io/hostname", "operator": "In", "values": [machine]}
-        wish = {"weight": 100, "preference": {"matchExpressions": [place]}}
-        device = {"name": "data", "devicePath": "/dev/data"}
-        pod = {
-            "affinity": {
-                "nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [wish]}
-            },
-            "containers": [{"name": "writer", "image": "writer", "volumeDevices": [device]}],
-            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
-        }
-        template = {"metadata": {"labels": {"app": name}}, "spec": pod}
-        spec = {"selector": {"matchLabels": {"app": name}}, "template": template}
-        path = "/apis/apps/v1/namespaces/default/statefulsets"
-        release.api.send("POST", path, {"metadata": {"name": name}, "spec": spec})
+        create_stateful_set(release, name, pod_on(machine, name))
         self.wait_for_pod(None)
         assert self.pod.machine.name == machine, self.pod.machine.name
         self.check()
@@ -96,7 +110,3 @@ class Application:
             return True
 
         self.kubelet.run_until("the volume can be read", can_read)
-
-    def events(self) -> set[str]:
-        events = self.release.api.objects("namespaces/default/events").values()
-        return {it["reason"] for it in events if it["involvedObject"].get("uid") == self.pod.uid}

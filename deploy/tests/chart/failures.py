@@ -8,7 +8,7 @@ import time
 from checks import run
 
 from . import step
-from .application import Application
+from .application import Application, reasons_of_events
 from .machine import Machine
 from .release import SMALL_RESERVE, Release
 
@@ -31,7 +31,9 @@ def only_report_with_deletions_off(
     assert not release.service_may("create pod/nbd-1-0 --subresource=eviction")
     healthy.pod.machine.set_ready(False)
     release.nbdctl(f"volume fence {failed.writer.volume}")
-    release.kubelet.run_until("the pod has an event", lambda: "VolumeFailed" in failed.events())
+    release.kubelet.run_until(
+        "the pod has an event", lambda: "VolumeFailed" in reasons_of_events(release, failed.pod.uid)
+    )
     check_nothing_happens(release, healthy)
     assert failed.has_its_pod()
 

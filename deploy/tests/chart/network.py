@@ -80,9 +80,13 @@ class Network:
         with client, contextlib.suppress(OSError):
             if targets := self.endpoints[service]:
                 with socket.create_connection((random.choice(targets), service[1])) as server:
-                    replies = in_background(copy, server, client)
-                    copy(client, server)
-                    replies.join()
+                    join(client, server)
+
+
+def join(client: socket.socket, server: socket.socket) -> None:
+    replies = in_background(copy, server, client)
+    copy(client, server)
+    replies.join()
 
 
 def copy(source: socket.socket, target: socket.socket) -> None:

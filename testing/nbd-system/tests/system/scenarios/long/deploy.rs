@@ -102,6 +102,19 @@ fn the_chart_replaces_the_pods_of_lost_machines_and_failed_volumes() {
 }
 
 #[test]
+fn the_chart_replaces_the_pods_of_a_real_kubelet() {
+    const UNSUPPORTED: i32 = 77;
+    require_tools!["python3", "strip"];
+    let mut rig = Command::new(nbd_testkit::checkout().join("testing/kernel-nbd/kernel-nbd"));
+    let status = rig.args(["prepare", "--engine=tcg", "--packages=docker.io"]).status().unwrap();
+    if status.code() == Some(UNSUPPORTED) {
+        return skip(file!(), "needs a host that can run the kernel guest");
+    }
+    assert!(status.success());
+    run_chart("real-kubelet", tempfile::tempdir().unwrap().path());
+}
+
+#[test]
 fn the_chart_upgrades_an_earlier_release_with_its_values() {
     require_tools!["git", "zstd"];
     let release = Release::all().into_iter().find(|it| it.name() == "a80df317");
