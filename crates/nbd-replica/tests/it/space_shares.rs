@@ -25,10 +25,11 @@ fn a_reserve_in_percent_stays_free_and_grows_with_the_disk() {
     let mut client = nodes.connect(0);
     // The log takes about 75 MiB of the tenth that the node may use.
     wait_until("space outside the reserve", || allocates(&mut client, 0, MIB));
-    assert!(!allocates(&mut client, MIB, 50 * MIB));
-    disks[0].set_capacity(1500 * MIB);
-    wait_until("a tenth of the new space", || allocates(&mut client, MIB, 50 * MIB));
-    assert!(!allocates(&mut client, 51 * MIB, 50 * MIB));
+    // The data file grows in steps of 64 MiB, and the last one can reach into any reserve.
+    assert!(!allocates(&mut client, MIB, 100 * MIB));
+    disks[0].set_capacity(2000 * MIB);
+    wait_until("a tenth of the new space", || allocates(&mut client, MIB, 100 * MIB));
+    assert!(!allocates(&mut client, 101 * MIB, 100 * MIB));
     drop(client);
     nodes.stop();
 }

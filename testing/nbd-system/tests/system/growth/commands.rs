@@ -27,7 +27,8 @@ pub(super) fn submit(operator: &Operator, form: &str, fields: &str) -> u16 {
 #[test]
 fn a_reserve_in_percent_counts_as_used() {
     let cluster = Cluster::builder().argument("--space-reserve=96%").start();
-    let operator = Operator::of(&cluster);
+    // On most disks, this cluster is full from its start.
+    let operator = Operator(cluster.control());
     wait_for(&operator.0, "nodes", |it| it["items"][0]["fill_percent"].as_u64() >= Some(96));
     wait_for(&operator.0, "cluster/health", |it| it.to_string().contains("disk_nearly_full"));
 }
