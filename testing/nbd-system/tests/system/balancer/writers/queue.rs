@@ -87,7 +87,10 @@ fn only_a_mutation_takes_the_volume_in_both_modes() {
             assert!(sessions(&site.control).iter().any(|it| it["waiting"] == true));
 
             mutate(&mut target);
-            source.read(0, 512).unwrap_err();
+            // The log refuses writes at once. The leader closes the connection a moment later.
+            wait_until("the source's end", || {
+                source.read(0, 512).inspect(|data| assert_eq!(*data, [0; 512])).is_err()
+            });
             site.assert_refused(id, "resume", TAKEN_OVER);
             assert_eq!(target.read(0, 512).unwrap(), [0; 512]);
             target.disconnect().unwrap();
