@@ -13,10 +13,14 @@ pub fn is_devtmpfs() -> bool {
 }
 
 /// Covers a copy of `/dev` with the kernel's own, in the mount namespace of this process.
-///
-/// # Errors
-/// The process may not mount.
-pub fn mount() -> io::Result<()> {
+/// A failure is only logged, because a pod that cannot start would block the driver's updates.
+pub fn mount() {
+    if let Err(error) = try_mount() {
+        tracing::warn!(%error, "cannot mount a devtmpfs; new devices need the machine's own /dev");
+    }
+}
+
+fn try_mount() -> io::Result<()> {
     if is_devtmpfs() {
         return Ok(());
     }

@@ -67,7 +67,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
     panics::install();
     telemetry::init_logging(args.log_format, None)?;
     if args.mount_dev {
-        device_files::mount().context("mount a devtmpfs at /dev")?;
+        device_files::mount();
     }
     open_files::raise_limit();
     // Must run before other threads start, so that they inherit the state.

@@ -96,7 +96,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
     let mut signals = StopSignals::install().context("watch for signals")?;
     let api = args.controller.then(|| args.api.client()).transpose().map_err(Failure::usage)?;
     if args.mount_dev {
-        device_files::mount().context("mount a devtmpfs at /dev")?;
+        device_files::mount();
     }
     // CSI allows only lower case in the prefix of a key.
     let key = format!("{}/node", args.driver_name.to_ascii_lowercase());

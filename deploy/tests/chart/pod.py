@@ -117,8 +117,6 @@ class Pod:
 
     def prepare(self, objects: Objects, program: str) -> None:
         self.set_variables(objects)
-        # A user namespace cannot mount a devtmpfs, and these machines have no devices.
-        self.variables.pop("NBD_ATTACH_MOUNT_DEV", None)
         # bwrap must outlast its child, which has its own handler for this signal.
         enter = ["env", "--ignore-signal=TERM"]
         if self.address != self.machine.address:
