@@ -4,8 +4,16 @@ write() { echo "$2" | dd of="$P/$1" bs=4k conv=sync,nocreat oflag=direct status=
 holds() { [ "$(dd if="$P/$1" bs=4k count=1 iflag=direct status=none | tr -d '\0')" = "$2" ]; }
 has_ended() { if write "$1" stale 2> /tmp/late.log; then die "$1 has written"; fi; }
 has_devices() { [ "$(compgen -G "$NODE/devices/nbd*.toml" | wc -l)" = "$1" ]; }
+# The machines share one kernel, so a new device can get the number of the other's failed one.
+# The other driver then no longer sees that record, and cannot remove it.
+publish_to() {
+    publish vm "$P/$1"
+    for record in /run/[ab]/devices/nbd*.toml; do
+        if [[ $record != "$NODE"/* && -e $NODE/devices/${record##*/} ]]; then rm "$record"; fi
+    done
+}
 # The name of a pod begins with that of its machine.
-arrive() { on "${1:0:1}"; stage vm; publish vm "$P/$1"; }
+arrive() { on "${1:0:1}"; stage vm; publish_to "$1"; }
 leave() { on "${1:0:1}"; unpublish vm "$P/$1"; }
 
 step "a cancelled move leaves the source alone, and no driver writes to a waiting device"
@@ -42,7 +50,7 @@ step "there and back with a write, while the first pod still exists"
 write b2 four
 has_ended a1
 wait_for reports /devices '"taken_over"'
-publish vm "$P/a2"
+publish_to a2
 has_devices 2
 holds a2 four
 grow vm 32 "$P/a2"
@@ -57,7 +65,7 @@ step "there and back without a write"
 arrive b3
 has_devices 1
 leave a2
-publish vm "$P/a3"
+publish_to a3
 has_devices 1
 holds a3 six
 write a3 seven
