@@ -13,8 +13,8 @@ use nbd_service::stderr;
 use super::qemu_disk::{export_name, register, xml_value};
 use crate::api::{ApiFlags, Settings};
 use crate::failure::{CONFLICT, Failure};
-use crate::nbd_address::block_on;
 use crate::human;
+use crate::nbd_address::block_on;
 use crate::output::CommandContext;
 
 pub(crate) const HELP: &str = "\
