@@ -79,6 +79,8 @@ pub struct SnapshotDescription {
 pub struct WriterState {
     /// The shard's format level.
     pub level: FormatLevel,
+    /// The session of the volume's last single writer, or [`SessionId::NONE`].
+    pub last_session: SessionId,
     /// The volume's last single writer.
     pub right: WriteRight,
     /// The writers that wait behind it.

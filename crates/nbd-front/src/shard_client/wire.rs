@@ -147,7 +147,14 @@ pub(super) async fn writer(
         Err(status) if status.code() == Code::Unimplemented => {
             let (level, right, queue) =
                 (FormatLevel::FIRST, WriteRight::NONE, WriterQueue::default());
-            return Ok(WriterState { level, right, queue, absent_holder: None, branch: None });
+            return Ok(WriterState {
+                level,
+                last_session: right.session,
+                right,
+                queue,
+                absent_holder: None,
+                branch: None,
+            });
         }
         Err(status) => return Err(failed_call(leader, &status)),
     };
@@ -162,7 +169,14 @@ pub(super) async fn writer(
             let level = FormatLevel::reported(state.format_level);
             let absent_holder = Some(state.absent_holder).filter(|holder| !holder.is_empty());
             let branch = (state.branch != 0).then_some(VolumeId(state.branch));
-            Ok(WriterState { level, right, queue, absent_holder, branch })
+            Ok(WriterState {
+                level,
+                last_session: right.session,
+                right,
+                queue,
+                absent_holder,
+                branch,
+            })
         }
         Some(Reply::NotLeader(reply)) => Err(elsewhere(&reply)),
         None => Err(RunError::Lost),

@@ -293,7 +293,7 @@ impl Session for SessionService {
         let result = match shard.writer(VolumeId(request.volume)).await {
             Ok(state) => Reply::State(v1::WriterState {
                 format_level: state.level.get(),
-                last_session: state.right.session.0.to_be_bytes().to_vec().into(),
+                last_session: state.last_session.0.to_be_bytes().to_vec().into(),
                 absent_holder: state.absent_holder.unwrap_or_default(),
                 branch: state.branch.map_or(0, |branch| branch.0),
                 right: state.right.to_bytes().into(),

@@ -79,9 +79,11 @@ impl HostedShard {
         self.read_about(Subject::Volume(volume), || {
             let (info, held) = (reader.volume(volume), reader.held_writers(volume));
             let absent = held.first().copied().filter(|_| held.iter().all(is_absent));
+            let right = info.as_ref().map_or(WriteRight::NONE, |info| info.right);
             WriterState {
                 level: reader.format_level(),
-                right: info.as_ref().map_or(WriteRight::NONE, |info| info.right),
+                last_session: right.session,
+                right,
                 absent_holder: absent.map(WriteRight::holder),
                 branch: info.as_ref().map(|info| info.branch),
                 queue: info.map(|info| info.queue).unwrap_or_default(),
