@@ -3,7 +3,7 @@
 write() { echo "$2" | dd of="$P/$1" bs=4k conv=sync,nocreat oflag=direct status=none; }
 holds() { [ "$(dd if="$P/$1" bs=4k count=1 iflag=direct status=none | tr -d '\0')" = "$2" ]; }
 has_ended() { if write "$1" stale 2> /tmp/late.log; then die "$1 has written"; fi; }
-has_devices() { [ "$(compgen -G "$NODE/devices/nbd*.toml" | wc -l)" = "$1" ]; }
+has_devices() { [ "$(find "$NODE/devices" -name '*.toml' | wc -l)" = "$1" ]; }
 # The machines share one kernel, so a new device can get the number of the other's failed one.
 # The other driver then no longer sees that record, and cannot remove it.
 publish_to() {
