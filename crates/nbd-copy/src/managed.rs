@@ -77,7 +77,7 @@ impl ManagedCluster {
         self.retry(self.patience(&request), move |api| api.send(&request)).await
     }
 
-    /// Like [`Self::send`], but parses the reply.
+    /// Sends a request to the control API, and parses the reply.
     pub async fn ask<T: DeserializeOwned + Send + 'static>(
         &self,
         request: Request<T>,
