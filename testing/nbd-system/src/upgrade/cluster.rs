@@ -241,10 +241,13 @@ impl MixedCluster {
                     if remains { Err(format!("{members:?}")) } else { Ok(()) }
                 });
             }
+        }
+        self.wait_healthy();
+        // The predecessor can leave before the copy has begun.
+        if end == End::Wipe {
             let copied = self.replica(index).metric("resync_chunks_total");
             assert!(copied > Some(0.0), "the wiped replica copied no chunks: {copied:?}");
         }
-        self.wait_healthy();
         // Rejoining under a new id would hide that the program cannot read the data directory.
         assert_eq!(self.replica_ids(index) == before, end != End::Wipe, "only a wipe changes ids");
     }
