@@ -128,7 +128,7 @@ fn declare_problems(method: &str, operation: &mut Value) {
     );
     let may_be_unsupported = matches!(
         operation["operationId"].as_str(),
-        Some("getPlan" | "listSnapshotChanges" | "checkRenewal")
+        Some("getPlan" | "listSnapshotChanges" | "checkRenewal" | "listWriters")
     );
     let may_be_missing = has_path || has_name;
     let changes = method != "get";
