@@ -11,7 +11,7 @@ from .packages import Apt
 PACKAGES = """
     bash coreutils util-linux mount e2fsprogs xfsprogs nbd-client fio hdparm iproute2 kmod procps
     tar gzip findutils grep sed mawk diffutils busybox-static libc-bin libnbd-bin python3 tzdata
-    python3-grpcio python3-protobuf protobuf-compiler libprotobuf-dev
+    python3-grpcio python3-protobuf protobuf-compiler libprotobuf-dev cryptsetup-bin dmsetup
 """
 
 # Dependencies that no scenario needs. Most serve only the install scripts, which do not run.
@@ -25,7 +25,7 @@ MODULE_PATTERNS = """
     drivers/block drivers/virtio drivers/char drivers/acpi drivers/ptp lib crypto arch/x86/crypto
     drivers/net/virtio_net.ko* drivers/net/net_failover.ko* net/core/failover.ko*
     net/ipv4/tcp_diag.ko* net/ipv4/inet_diag.ko* fs/xfs fs/ext4 fs/jbd2 fs/mbcache.ko*
-    fs/overlayfs
+    fs/overlayfs drivers/md drivers/dax security/keys
 """
 
 MOUNT_POINTS = ["proc", "sys", "dev", "tmp", "run", "root", "mnt", "var/tmp", "var/lib/postgresql"]
