@@ -16,7 +16,7 @@ use nbd_service::tls::{self, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
 
-pub use self::reserve::SpaceReserve;
+pub use self::reserve::ReservePercent;
 pub use crate::repair::scrub::pace::ScrubRate;
 
 /// Command line of `nbd-replica`. Environment variables can replace the flags.
@@ -128,10 +128,16 @@ pub struct Tuning {
     #[arg(long, env = "NBD_DIRECT_WRITE_BYTES", default_value = "128KiB", value_name = "SIZE")]
     pub direct_write_bytes: ByteSize,
 
+    // This field comes first, because clap removes the flag's value when it fills the next one.
+    /// The value of `--space-reserve`, if that is a percentage.
+    #[command(flatten)]
+    pub space_reserve_percent: ReservePercent,
+
     /// Space to keep free on the file system: a size, or a percentage such as 20%. Writes that
     /// would allocate this space are refused.
-    #[arg(long, env = "NBD_SPACE_RESERVE", default_value = "256MiB", value_name = "SIZE")]
-    pub space_reserve: SpaceReserve,
+    #[arg(long, env = "NBD_SPACE_RESERVE", default_value = "256MiB", value_name = "SIZE",
+          value_parser = reserve::parse_size)]
+    pub space_reserve: ByteSize,
 
     /// This node's part of a disk that it shares. Placement and health take it as the size of the
     /// disk. It refuses no write. 0 is the whole disk.
@@ -257,7 +263,7 @@ impl Tuning {
             ("log-cache-bytes", self.log_cache_bytes.to_string()),
             ("checkpoint-log-bytes", self.checkpoint_log_bytes.to_string()),
             ("direct-write-bytes", self.direct_write_bytes.to_string()),
-            ("space-reserve", self.space_reserve.to_string()),
+            ("space-reserve", reserve::flag_value(self.space_reserve, self.space_reserve_percent)),
             ("capacity", self.capacity.to_string()),
             ("snapshots-when-full", self.snapshots_when_full.to_string()),
             ("log-retention-bytes", self.log_retention_bytes.to_string()),

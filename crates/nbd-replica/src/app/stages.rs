@@ -42,7 +42,7 @@ use super::services::{DirectoryIdentity, GrpcParts, Services};
 use super::shards::{Birth, ShardStarter};
 use super::starting::StartupServer;
 use super::{Replica, StartError, readiness, rebuild};
-use crate::config::{Config, SpaceReserve};
+use crate::config::Config;
 use crate::diagnostics::Diagnostics;
 use crate::http::Health;
 use crate::map::start::{Stored, ask_others, open_disk};
@@ -406,10 +406,7 @@ pub(super) async fn open_store(
     config: &Config,
     disk: Option<Arc<dyn Disk>>,
 ) -> Result<NodeStore, StartError> {
-    let (space_reserve_bytes, reserve_percent) = match config.tuning.space_reserve {
-        SpaceReserve::Size(size) => (size.bytes(), 0),
-        SpaceReserve::Percent(percent) => (0, percent),
-    };
+    let reserve_percent = config.tuning.space_reserve_percent.0;
     let options = StoreOptions {
         cluster: config.cluster.name().clone(),
         node: config.node.clone(),
@@ -420,7 +417,7 @@ pub(super) async fn open_store(
             .unwrap_or(usize::MAX),
         checkpoint_log_bytes: config.tuning.checkpoint_log_bytes.bytes(),
         meta_cache_bytes: META_CACHE_BYTES,
-        space_reserve_bytes,
+        space_reserve_bytes: config.tuning.space_reserve.bytes(),
         level_max: config.level_max,
         decode_change: nbd_consensus::decode_change,
         rng_seed: rand::random(),
