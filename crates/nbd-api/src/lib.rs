@@ -8,6 +8,7 @@
 //! - [`settings`]: the settings of a volume, as one value.
 //! - [`balancer`]: load balancers.
 //! - [`clone`]: the parents of volumes, and rollback.
+//! - [`snapshot_group`]: snapshots of several volumes at one instant.
 //! - [`changes`]: the ranges in which snapshots differ.
 //! - [`copies`]: the labels and ages of backups and standby copies.
 //! - [`repository`], [`job`]: the backups that the cluster makes itself.
@@ -61,6 +62,7 @@ pub mod session;
 pub mod settings;
 pub mod shard;
 pub mod snapshot;
+pub mod snapshot_group;
 pub mod text;
 pub mod time;
 pub mod tls;
@@ -95,6 +97,7 @@ pub use shard::{
     RecentRequests, ReplaceMember, Resync, Shard, TransferLeadership, VolumeActivity,
 };
 pub use snapshot::{CreateSnapshot, Snapshot, SnapshotUse, UpdateSnapshot};
+pub use snapshot_group::{CreateSnapshotGroup, SnapshotGroup};
 pub use time::Timestamp;
 pub use tls::{PlainClient, PlainConnections, ProcessKind, TlsProcess, TlsSettings, TlsStatus};
 pub use upgrade::{ShardLevel, Upgrade, UpgradeBlocker};

@@ -39,6 +39,9 @@ pub struct Snapshot {
     pub clone_count: u32,
     /// The names of the 10 oldest of these clones.
     pub clones: Vec<String>,
+    /// The id of the snapshot's group. Absent if the snapshot was taken alone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
 }
 
 /// A request to take a snapshot.

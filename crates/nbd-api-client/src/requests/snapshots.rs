@@ -1,6 +1,8 @@
 //! Snapshots.
 
-use nbd_api::{Changes, CreateSnapshot, Snapshot, UpdateSnapshot};
+use nbd_api::{
+    Changes, CreateSnapshot, CreateSnapshotGroup, Snapshot, SnapshotGroup, UpdateSnapshot,
+};
 
 use super::{Deleted, List, volumes};
 use crate::{Request, Url};
@@ -14,6 +16,11 @@ impl List<Snapshot> {
     /// Only the snapshots that have this name.
     pub fn named(self, name: &str) -> Self {
         self.with("snapshot", Some(name))
+    }
+
+    /// Only the snapshots of the group with this id.
+    pub fn of_group(self, id: Option<&str>) -> Self {
+        self.with("group", id)
     }
 }
 
@@ -39,6 +46,34 @@ pub fn delete_snapshot(snapshot: &Snapshot) -> Request<Deleted> {
 pub fn changes(snapshot: &Snapshot, since: Option<&Snapshot>, from: u64) -> Request<Changes> {
     let url = url(snapshot).then("changes").with_some("since", since.map(|since| &since.id));
     Request::get(url.with("from", from))
+}
+
+/// The snapshot groups, by id.
+pub fn snapshot_groups() -> List<SnapshotGroup> {
+    Request::get(Url::new("/snapshot-groups"))
+}
+
+impl List<SnapshotGroup> {
+    /// Only the groups whose snapshots have this name.
+    pub fn named(self, name: &str) -> Self {
+        self.with("snapshot", Some(name))
+    }
+}
+
+pub fn snapshot_group(id: &str) -> Request<SnapshotGroup> {
+    Request::get(Url::new("/snapshot-groups").then(id))
+}
+
+pub fn take_snapshot_group(
+    body: &CreateSnapshotGroup,
+    key: Option<&str>,
+) -> Request<SnapshotGroup> {
+    Request::post(Url::new("/snapshot-groups"), body).with_key(key)
+}
+
+/// Deletes the group's snapshots. May be repeated. The repetition can fail with "not found".
+pub fn delete_snapshot_group(id: &str) -> Request<Deleted> {
+    Request::delete(Url::new("/snapshot-groups").then(id)).repeatable()
 }
 
 fn url(snapshot: &Snapshot) -> Url {

@@ -120,6 +120,18 @@ fn requests_for_snapshots() {
 }
 
 #[test]
+fn requests_for_snapshot_groups() {
+    repeated(snapshots(None).of_group(Some("0a")), "GET /snapshots?group=0a");
+    repeated(snapshot_groups().named("x"), "GET /snapshot-groups?snapshot=x");
+    repeated(snapshot_group("0a"), "GET /snapshot-groups/0a");
+    repeated(delete_snapshot_group("0a").force(true), "DELETE /snapshot-groups/0a?force=true");
+    let new = nbd_api::CreateSnapshotGroup { volumes: vec!["db".into()], ..Default::default() };
+    let (line, body) = ("POST /snapshot-groups", r#"{"volumes":["db"],"labels":{}}"#);
+    sent_once(take_snapshot_group(&new, None), &format!("{line} {body}"));
+    repeated(take_snapshot_group(&new, Some("k")), &format!("{line} key=k {body}"));
+}
+
+#[test]
 fn requests_for_the_cluster() {
     repeated(cluster(), "GET /cluster");
     let update = UpdateCluster { replicas: Some(5), ..UpdateCluster::default() };

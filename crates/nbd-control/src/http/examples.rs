@@ -154,6 +154,7 @@ fn snapshot_examples() -> [Example; 7] {
         sessions: 0,
         clone_count: 0,
         clones: Vec::new(),
+        group: None,
     };
     let create = CreateSnapshot { name: Some(snapshot.name.clone()), labels: labels() };
     let update = json!({"labels": {"tier": "gold", "old": null}});

@@ -81,6 +81,7 @@ pub(crate) fn snapshot_view(caller: &Principal, (shard, mut snapshot): Found) ->
         sessions: snapshot.sessions,
         clone_count: snapshot.clone_count,
         clones: snapshot.clones,
+        group: None,
     }
 }
 
