@@ -10,7 +10,7 @@ use prost_build::{Comments, Method, Service, ServiceGenerator};
 
 /// The calls that a service has gained since it was released. Their methods have a default, so that
 /// earlier implementations of the trait still compile.
-const LATER_CALLS: [&str; 15] = [
+const LATER_CALLS: [&str; 17] = [
     "GiveUp",
     "ReserveRecovery",
     "CreateFilledVolume",
@@ -26,6 +26,8 @@ const LATER_CALLS: [&str; 15] = [
     "GetProject",
     "ListProjects",
     "SetQuota",
+    "CreateSnapshotGroup",
+    "StepCut",
 ];
 
 #[derive(Debug, Clone, Copy)]
