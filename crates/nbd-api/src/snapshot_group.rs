@@ -30,11 +30,9 @@ pub struct SnapshotGroup {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateSnapshotGroup {
-    /// The name of each snapshot, with the rules for a single snapshot. Default: the time in UTC,
-    /// such as `2026-01-31T12:00:00.123Z`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The name of each snapshot, with the rules for a single snapshot.
     #[schema(example = "monday", pattern = "^[A-Za-z0-9._:-]{1,128}$")]
-    pub name: Option<String>,
+    pub name: String,
     /// The names of the volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 64)]

@@ -125,8 +125,12 @@ fn requests_for_snapshot_groups() {
     repeated(snapshot_groups().named("x"), "GET /snapshot-groups?snapshot=x");
     repeated(snapshot_group("0a"), "GET /snapshot-groups/0a");
     repeated(delete_snapshot_group("0a").force(true), "DELETE /snapshot-groups/0a?force=true");
-    let new = nbd_api::CreateSnapshotGroup { volumes: vec!["db".into()], ..Default::default() };
-    let (line, body) = ("POST /snapshot-groups", r#"{"volumes":["db"],"labels":{}}"#);
+    let new = nbd_api::CreateSnapshotGroup {
+        name: "x".into(),
+        volumes: vec!["db".into()],
+        ..Default::default()
+    };
+    let (line, body) = ("POST /snapshot-groups", r#"{"name":"x","volumes":["db"],"labels":{}}"#);
     sent_once(take_snapshot_group(&new, None), &format!("{line} {body}"));
     repeated(take_snapshot_group(&new, Some("k")), &format!("{line} key=k {body}"));
 }
