@@ -66,12 +66,16 @@
 //! | 43 EndFill (flag 2: FORCE) | 0 | yes | now in ms, the snapshot or 0 | see `fill` |
 //! | 44 QueueWriter | session, seq = 1 if incoming | yes | owner: node, incarnation | as 20 |
 //! | 45 TakeOver, 46 DropWriter | session | yes | 0 | |
+//! | 47 TakeCut | 0 | 0 | now in ms, fingerprint | see `cut` |
+//! | 48 CheckCut, 49 ConfirmCut | 0 | 0 | offset = cut | see `cut` |
+//! | 50 DiscardCut | 0 | 0 | cut, 1 to keep checked snapshots | see `cut` |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
 
 mod branch;
 mod catalogue;
+mod cut;
 mod fill;
 mod identity;
 mod kind;

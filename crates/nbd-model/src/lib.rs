@@ -11,6 +11,7 @@
 //! - [`fill`]: standbys and unfinished volumes, which admit only the writer of a copy.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
 //! - [`snapshot`]: the metadata and names of snapshots. [`snapshot_name`]: `VOLUME@SNAPSHOT`.
+//! - [`cut`]: snapshots of several volumes at one instant.
 //! - [`schedule`]: when automatic snapshots are taken, and how many are kept.
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
@@ -27,6 +28,7 @@ pub mod checksum;
 pub mod cluster_id;
 pub mod cluster_map;
 pub mod command;
+pub mod cut;
 pub mod extent;
 pub mod fill;
 #[cfg(test)]
@@ -79,6 +81,7 @@ pub use command::{
     NewSnapshot, encode_automatic_snapshot, encode_configure_volume, encode_create_snapshot,
     encode_delete_snapshot, encode_delete_volume_with_snapshots, encode_update_snapshot,
 };
+pub use cut::{CutId, GroupMember};
 pub use extent::{BlockStatus, Extent};
 pub use fill::{Fill, FillKind};
 pub use id_ranges::IdRanges;

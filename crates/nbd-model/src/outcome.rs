@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+use crate::cut::CutSnapshot;
 use crate::fill::Fill;
 use crate::ids::{ChunkIndex, Epoch, Owner, SessionId, VolumeId};
 use crate::members::ReplicaInfo;
@@ -212,6 +213,8 @@ pub enum Outcome {
     SnapshotsRepeated(Vec<SnapshotInfo>),
     /// One of the volumes already has this snapshot of that name. No snapshot was taken.
     SnapshotExists(Box<SnapshotInfo>),
+    /// The named snapshots that exist after a [`crate::cut::CutOrder`], changed or not.
+    CutSnapshots(Vec<CutSnapshot>),
     /// The snapshot's labels were changed. Contains its new state.
     SnapshotChanged(Box<SnapshotInfo>),
     /// The snapshot was deleted.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::cut::{CutId, CutState, GroupMember};
 use crate::ids::{LogIndex, VolumeId};
 use crate::level::FormatLevel;
 use crate::limits::SNAPSHOT_NAME_BYTES_MAX;
@@ -41,9 +42,23 @@ pub struct SnapshotInfo {
     /// Whether the snapshot exists only as a parent. Clients cannot list or read it, its name is
     /// free, and its volume may be deleted.
     pub is_hidden: bool,
+    /// Set if the snapshot was taken at one instant with those of other volumes.
+    pub group: Option<GroupMember>,
 }
 
 impl SnapshotInfo {
+    /// The ID of the snapshot's group.
+    #[must_use]
+    pub fn group_id(&self) -> Option<CutId> {
+        self.group.map(|member| member.cut.id)
+    }
+
+    /// Whether the snapshot waits for its cut. It reserves its name, but clients cannot see it.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        self.group.is_some_and(|member| member.state != CutState::Confirmed)
+    }
+
     /// Whether the leader may delete the snapshot by itself.
     #[must_use]
     pub fn may_expire(&self) -> bool {

@@ -400,6 +400,22 @@ faults! {
         /// A flush takes the volume.
         FlushTakesOver = "flush-takes-over",
     }
+
+    /// The broken rules of snapshot groups, with their names.
+    OF_GROUPS {
+        /// The check of a cut passes although a volume has changed since its snapshot.
+        HoldTrusted = "hold-trusted",
+        /// The first volume of a cut is checked before the other snapshots are taken.
+        EarlyCheck = "early-check",
+        /// A step of a cut accepts the snapshot of a late take in place of the one that it names.
+        LateTakeCounts = "late-take-counts",
+        /// A leader discards any overdue pending snapshot, without asking about the first one.
+        TimeoutDiscards = "timeout-discards",
+        /// Clients can list, attach and clone a pending snapshot.
+        PendingVisible = "pending-visible",
+        /// The hold of a cut ends only by a message.
+        HoldStays = "hold-stays",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

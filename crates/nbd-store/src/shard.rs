@@ -40,6 +40,7 @@
 mod ancestry;
 mod attached;
 mod branches;
+mod cuts;
 pub(crate) mod families;
 mod fills;
 mod flattened;

@@ -104,6 +104,14 @@ pub enum CommandKind {
     TakeOver = 45,
     /// Ends one writer of a volume for good. Needs [`FormatLevel::HEALING`].
     DropWriter = 46,
+    /// Takes the pending snapshots of a cut. Needs [`FormatLevel::HEALING`].
+    TakeCut = 47,
+    /// Checks that volumes still equal their pending snapshots. Needs [`FormatLevel::HEALING`].
+    CheckCut = 48,
+    /// Makes checked snapshots visible. Needs [`FormatLevel::HEALING`].
+    ConfirmCut = 49,
+    /// Deletes pending snapshots. Needs [`FormatLevel::HEALING`].
+    DiscardCut = 50,
 }
 
 impl CommandKind {
@@ -155,6 +163,10 @@ impl CommandKind {
             44 => Self::QueueWriter,
             45 => Self::TakeOver,
             46 => Self::DropWriter,
+            47 => Self::TakeCut,
+            48 => Self::CheckCut,
+            49 => Self::ConfirmCut,
+            50 => Self::DiscardCut,
             _ => return None,
         })
     }
@@ -163,7 +175,7 @@ impl CommandKind {
     #[must_use]
     pub const fn may_take_snapshot(self) -> bool {
         matches!(self, Self::CreateSnapshot | Self::CloneVolume | Self::RollbackVolume)
-            || matches!(self, Self::BeginFill | Self::EndFill)
+            || matches!(self, Self::BeginFill | Self::EndFill | Self::TakeCut)
     }
 
     /// The flags that are valid for this kind.
@@ -211,6 +223,10 @@ impl CommandKind {
                 | Self::BeginFill
                 | Self::NewFilledVolume
                 | Self::EndFill
+                | Self::TakeCut
+                | Self::CheckCut
+                | Self::ConfirmCut
+                | Self::DiscardCut
         )
     }
 }

@@ -157,7 +157,7 @@ pub fn encode_delete_volume_with_snapshots(volume: VolumeId, force: bool) -> Byt
     encode_header_only(&CommandHeader { volume, force, with_snapshots: true, ..header })
 }
 
-fn is_volume_list(volumes: &[VolumeId]) -> bool {
+pub(super) fn is_volume_list(volumes: &[VolumeId]) -> bool {
     (1..=SNAPSHOT_VOLUMES_MAX).contains(&volumes.len()) && volumes.is_sorted_by(|a, b| a < b)
 }
 

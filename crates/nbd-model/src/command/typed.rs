@@ -13,6 +13,7 @@ use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, Update
 use super::{SplitOrder, redirect};
 use crate::cluster_id::ClusterId;
 use crate::cluster_map::ClusterMap;
+use crate::cut::{CutOrder, TakeCut};
 use crate::fill::Fill;
 use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, ShardId, VolumeId};
 use crate::level::FormatLevel;
@@ -131,6 +132,10 @@ pub enum Command<'a> {
         /// The volumes, the name and the other properties.
         body: CreateSnapshotBody<'a>,
     },
+    /// Takes the pending snapshots of a cut. The box keeps the command of each write small.
+    TakeCut(Box<TakeCut>),
+    /// Checks, confirms or discards pending snapshots.
+    CutStep(CutOrder),
     /// Deletes a snapshot.
     DeleteSnapshot {
         /// The snapshot to delete.
@@ -404,6 +409,10 @@ impl DecodedCommand {
                     ..CreateSnapshotBody::decode(body)?
                 };
                 Command::CreateSnapshot { now_ms: offset, body }
+            }
+            CommandKind::TakeCut => Command::TakeCut(TakeCut::decode(&self.header, body)?.into()),
+            CommandKind::CheckCut | CommandKind::ConfirmCut | CommandKind::DiscardCut => {
+                Command::CutStep(CutOrder::decode(&self.header, body)?)
             }
             CommandKind::DeleteSnapshot => {
                 Command::DeleteSnapshot { snapshot: volume, force, when_unused: length != 0 }

@@ -69,6 +69,7 @@ impl ShardState {
         });
         let ended =
             self.metadata.sessions.remove_of(old.id) + self.metadata.end_round_readers(&old);
+        self.metadata.snapshots.note_change(old.id);
         let branch = self.next_id();
         let volume = self.metadata.volumes.change(old.id, |volume| {
             (volume.branch, volume.parent) = (branch, Some(rollback.snapshot));

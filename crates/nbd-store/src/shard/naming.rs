@@ -41,6 +41,7 @@ impl ShardState {
     ) -> Result<Outcome, Rejection> {
         self.metadata.check_deletion(id, consent)?;
         let sessions_ended = self.metadata.end_clients(id);
+        self.discard_pending(id);
         for snapshot in Vec::from_iter(self.metadata.snapshots.of_volume(id).map(|it| it.id)) {
             self.hide_snapshot(snapshot);
         }
@@ -65,6 +66,7 @@ impl ShardState {
         }
         self.metadata.check_deletion(volume.id, consent)?;
         let sessions_ended = self.metadata.end_clients(volume.id);
+        self.discard_pending(volume.id);
         self.metadata.volumes.change(volume.id, |volume| {
             leave_name(volume);
             (volume.modified_ms, volume.kept_until_ms) = (delete.now_ms, delete.keep_until_ms);

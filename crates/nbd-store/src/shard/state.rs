@@ -244,6 +244,8 @@ impl ShardState {
             }
             Command::UpdateSnapshot { snapshot, body } => metadata.update_snapshot(snapshot, body),
             Command::CreateSnapshot { now_ms, body } => self.create_snapshots(index, now_ms, body),
+            Command::TakeCut(take) => self.take_cut(index, &take).unwrap_or_else(Outcome::Rejected),
+            Command::CutStep(order) => self.cut_step(&order).unwrap_or_else(Outcome::Rejected),
             Command::DeleteSnapshot { snapshot, force, when_unused } => {
                 self.delete_snapshot(snapshot, force, when_unused)
             }
@@ -341,6 +343,7 @@ impl ShardState {
         match volume {
             Ok((branch, size)) => {
                 mutate(&mut self.active, index, mutation, position, branch, size);
+                self.metadata.snapshots.note_change(mutation.volume);
                 if !matches!(mutation.kind, MutationKind::Write { .. }) {
                     self.claim_hole_rows(base, branch);
                 }
@@ -364,6 +367,9 @@ impl ShardState {
         }
         if size < old && !force {
             return Outcome::Rejected(Rejection::Shrinks);
+        }
+        if size != old {
+            self.metadata.snapshots.note_change(id);
         }
         if size < old && !is_planted(Fault::ShrunkBytesKept) {
             // The removed range must read as zero if the volume grows again.

@@ -66,6 +66,7 @@ impl ShardState {
             is_automatic: false,
             parent: volume.parent,
             is_hidden: false,
+            group: None,
         }
     }
 
@@ -143,7 +144,8 @@ impl ShardState {
         self.metadata.snapshots.readable(id).map(|it| (Target::snapshot(it), it.size))
     }
 
-    /// Like [`Self::target`], but without hidden snapshots, and without what a deleted volume has.
+    /// Like [`Self::target`], but without hidden or pending snapshots, or what a deleted volume
+    /// has.
     pub(super) fn visible_target(&self, id: VolumeId) -> Option<(Target, u64)> {
         let is_visible = || self.metadata.snapshots.get(id).is_some();
         let target = self.target(id).filter(|_| !self.metadata.is_of_deleted(id));
@@ -209,7 +211,8 @@ impl ShardReader {
     #[must_use]
     pub fn snapshot_by_name(&self, volume: VolumeId, name: &str) -> Option<SnapshotInfo> {
         let state = self.shard.state.read();
-        let info = state.metadata.snapshots.by_name(volume, name)?;
+        let snapshots = &state.metadata.snapshots;
+        let info = snapshots.get(snapshots.by_name(volume, name)?.id)?;
         let (target, _) = state.target(info.id)?;
         state.ancestors(target).is_ok().then(|| info.clone())
     }

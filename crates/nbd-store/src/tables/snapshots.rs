@@ -12,17 +12,21 @@
 //!                       5 an empty value, if a schedule took the snapshot
 //!                       6 the parent u64, if there is one
 //!                       7 an empty value, if the snapshot is hidden
+//!                       8 if a cut took the snapshot: its ID u64, size u8, first volume u64 and
+//!                         first shard u32, then the snapshot's state u8
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
+use nbd_model::cut::{Cut, CutId, CutSnapshot, CutState, GroupMember};
 use nbd_model::input::Input;
 use nbd_model::labels::{put_labels, take_labels};
 use nbd_model::outcome::shared_labels;
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{Labels, LogIndex, SnapshotInfo, VolumeId, is_snapshot_name};
+use nbd_planted::{Fault, is_planted};
 
 use super::paired_with;
 use crate::chunk::history::References;
@@ -34,6 +38,7 @@ const TAG_RELEASED: u8 = 4;
 const TAG_AUTOMATIC: u8 = 5;
 const TAG_PARENT: u8 = 6;
 const TAG_HIDDEN: u8 = 7;
+const TAG_GROUP: u8 = 8;
 
 /// One row of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +58,7 @@ pub(crate) struct SnapshotChanges {
     pub(crate) released: BTreeSet<VolumeId>,
 }
 
-/// The snapshot table. Hidden snapshots have no name or key in it.
+/// The snapshot table. Hidden snapshots have no name or key in it. Pending ones reserve both.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshots {
     by_id: BTreeMap<VolumeId, SnapshotRecord>,
@@ -67,6 +72,8 @@ pub(crate) struct Snapshots {
     children: BTreeSet<(VolumeId, VolumeId)>,
     /// The hidden snapshots, after their volume.
     hidden: BTreeSet<(VolumeId, VolumeId)>,
+    /// The pending snapshots, after their volume.
+    pending: BTreeSet<(VolumeId, VolumeId)>,
     /// The indexes of all snapshots that are not released.
     references: References,
     changes: SnapshotChanges,
@@ -100,6 +107,9 @@ impl SnapshotRecord {
         if info.is_hidden {
             put_field(&mut out, TAG_HIDDEN, &[]);
         }
+        if let Some(GroupMember { cut, state }) = info.group {
+            put_field(&mut out, TAG_GROUP, &[cut.to_bytes(), vec![state as u8]].concat());
+        }
         out
     }
 
@@ -124,6 +134,10 @@ impl SnapshotRecord {
             None => None,
         };
         let is_hidden = take_mark(&mut rest, TAG_HIDDEN)?;
+        let group = match take_field(&mut rest, TAG_GROUP) {
+            Some(value) => Some(read_whole(value, take_member)?),
+            None => None,
+        };
         if !rest.0.is_empty() || !is_snapshot_name(name) {
             return None;
         }
@@ -142,9 +156,18 @@ impl SnapshotRecord {
             is_automatic,
             parent,
             is_hidden,
+            group,
         };
         Some(Self { info, is_released })
     }
+}
+
+fn take_member(rest: &mut Input<'_>) -> Option<GroupMember> {
+    Some(GroupMember { cut: Cut::decode(rest)?, state: CutState::from_u8(rest.u8()?)? })
+}
+
+fn is_visible(info: &SnapshotInfo) -> bool {
+    !info.is_hidden && (!info.is_pending() || is_planted(Fault::PendingVisible))
 }
 
 /// Whether the next field has `tag`. Returns `None` if that field has a value.
@@ -174,9 +197,13 @@ impl SnapshotChanges {
 }
 
 impl Snapshots {
-    /// The snapshot with this id, unless it is hidden.
+    /// The snapshot with this id, unless it is hidden or pending.
     pub(crate) fn get(&self, id: VolumeId) -> Option<&SnapshotInfo> {
-        self.by_id.get(&id).map(|record| &record.info).filter(|info| !info.is_hidden)
+        self.info(id).filter(|info| is_visible(info))
+    }
+
+    fn info(&self, id: VolumeId) -> Option<&SnapshotInfo> {
+        self.by_id.get(&id).map(|record| &record.info)
     }
 
     /// The row with this id, even if it is hidden or released.
@@ -191,12 +218,12 @@ impl Snapshots {
 
     /// The hidden snapshots of `volume`.
     pub(crate) fn hidden_of(&self, volume: VolumeId) -> impl Iterator<Item = &SnapshotInfo> {
-        paired_with(&self.hidden, volume).filter_map(|id| Some(&self.record(id)?.info))
+        paired_with(&self.hidden, volume).filter_map(|id| self.info(id))
     }
 
-    /// The number of snapshots that are not hidden.
+    /// The number of snapshots that are neither hidden nor pending.
     pub(crate) fn visible(&self) -> usize {
-        self.by_id.len() - self.hidden.len()
+        self.by_id.len() - self.hidden.len() - self.pending.len()
     }
 
     /// The snapshot with this id, unless it is released. It may be hidden.
@@ -204,14 +231,15 @@ impl Snapshots {
         self.by_id.get(&id).filter(|record| !record.is_released).map(|record| &record.info)
     }
 
+    /// The snapshot that has this name. It may be pending.
     pub(crate) fn by_name(&self, volume: VolumeId, name: &str) -> Option<&SnapshotInfo> {
-        self.get(*self.by_name.get(&volume)?.get(name)?)
+        self.info(*self.by_name.get(&volume)?.get(name)?)
     }
 
-    /// The snapshots that were created with this key, ordered by id.
+    /// The snapshots that were created with this key, ordered by id. They may be pending.
     pub(crate) fn by_key(&self, key: u128) -> impl Iterator<Item = &SnapshotInfo> {
         let keys = (key, VolumeId(0))..=(key, VolumeId(u64::MAX));
-        self.by_key.range(keys).filter_map(|(_, id)| self.get(*id))
+        self.by_key.range(keys).filter_map(|(_, id)| self.info(*id))
     }
 
     /// The snapshots of `volume`, ordered by name.
@@ -220,10 +248,28 @@ impl Snapshots {
         ids.filter_map(|id| self.get(*id))
     }
 
+    /// The snapshot that `volume` has from `cut`, pending or visible.
+    pub(crate) fn of_cut(&self, volume: VolumeId, cut: CutId) -> Option<CutSnapshot> {
+        let named = self.by_name.get(&volume)?.values().copied();
+        // The check of a cut delays writes, so it should not search all snapshots of the volume.
+        let ids = self.pending_of(volume).chain(named);
+        ids.filter_map(|id| CutSnapshot::of(self.info(id)?)).find(|it| it.cut.id == cut)
+    }
+
+    /// The pending snapshots, ordered by volume.
+    pub(crate) fn pending(&self) -> impl Iterator<Item = CutSnapshot> {
+        self.pending.iter().filter_map(|(_, id)| CutSnapshot::of(self.info(*id)?))
+    }
+
+    /// The ids of the pending snapshots of `volume`.
+    pub(crate) fn pending_of(&self, volume: VolumeId) -> impl Iterator<Item = VolumeId> {
+        paired_with(&self.pending, volume)
+    }
+
     /// The snapshots with higher ids than `after`, oldest first.
     pub(crate) fn created_after(&self, after: VolumeId) -> impl Iterator<Item = &SnapshotInfo> {
         let records = self.by_id.range((Bound::Excluded(after), Bound::Unbounded));
-        records.map(|(_, record)| &record.info).filter(|info| !info.is_hidden)
+        records.map(|(_, record)| &record.info).filter(|info| is_visible(info))
     }
 
     /// The newest readable snapshot of `branch` whose index is in `span`.
@@ -242,7 +288,7 @@ impl Snapshots {
         found.find_map(|(_, id)| self.readable(*id).filter(|info| info.index > index))
     }
 
-    /// The number of snapshots of `volume`, including hidden ones.
+    /// The number of snapshots of `volume`, including hidden and pending ones.
     pub(crate) fn count_of(&self, volume: VolumeId) -> usize {
         self.by_name.get(&volume).map_or(0, BTreeMap::len) + self.hidden_of(volume).count()
     }
@@ -278,6 +324,7 @@ impl Snapshots {
             self.hidden.insert((info.volume, info.id));
         } else {
             self.by_name.entry(info.volume).or_default().insert(Arc::clone(&info.name), info.id);
+            self.pending.extend(info.is_pending().then_some((info.volume, info.id)));
         }
         self.children.extend(info.parent.map(|parent| (parent, info.id)));
         self.by_index.insert((info.branch, info.index), info.id);
@@ -306,6 +353,35 @@ impl Snapshots {
         Some(record.info.clone())
     }
 
+    /// Advances the snapshot of a cut.
+    pub(crate) fn set_cut_state(&mut self, id: VolumeId, state: CutState) {
+        let Some(record) = self.by_id.get_mut(&id) else { return };
+        let Some(member) = record.info.group.as_mut().filter(|it| it.state != state) else {
+            return;
+        };
+        member.state = state;
+        if state == CutState::Confirmed {
+            self.pending.remove(&(record.info.volume, id));
+        }
+        self.changes.rows.insert(id, Some(record.clone()));
+    }
+
+    /// Records that the content or size of `volume` has changed. Each write calls this.
+    #[inline]
+    pub(crate) fn note_change(&mut self, volume: VolumeId) {
+        if !self.pending.is_empty() {
+            self.mark_changed(volume);
+        }
+    }
+
+    #[cold]
+    fn mark_changed(&mut self, volume: VolumeId) {
+        let pending = self.pending_of(volume).filter_map(|id| CutSnapshot::of(self.info(id)?));
+        for unchecked in Vec::from_iter(pending.filter(|it| it.state == CutState::Taken)) {
+            self.set_cut_state(unchecked.id, CutState::Changed);
+        }
+    }
+
     /// Hides a snapshot, and frees its name and key.
     pub(crate) fn hide(&mut self, id: VolumeId) {
         let Some(record) = self.by_id.get_mut(&id).filter(|it| !it.info.is_hidden) else { return };
@@ -317,6 +393,7 @@ impl Snapshots {
             self.by_name.remove(&info.volume);
         }
         self.by_key.remove(&(info.key, id));
+        self.pending.remove(&(info.volume, id));
         self.hidden.insert((info.volume, id));
         self.changes.rows.insert(id, Some(record.clone()));
     }
@@ -372,6 +449,7 @@ mod tests {
             is_automatic: false,
             parent: None,
             is_hidden: false,
+            group: None,
         };
         SnapshotRecord { info, is_released: true }
     }

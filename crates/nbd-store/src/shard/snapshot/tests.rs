@@ -106,6 +106,7 @@ fn snapshots_of_volumes_travel_and_are_validated() {
         is_automatic: true,
         parent: None,
         is_hidden: false,
+        group: None,
     };
     let received = |info: SnapshotInfo| {
         let (id, snapshots) = (info.id, vec![SnapshotRecord { info, is_released: false }]);

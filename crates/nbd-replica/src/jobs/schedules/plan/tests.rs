@@ -38,6 +38,7 @@ impl Volume {
             is_automatic,
             parent: None,
             is_hidden: false,
+            group: None,
         });
     }
 
