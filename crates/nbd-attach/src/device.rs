@@ -1,9 +1,9 @@
 //! The kernel's NBD devices, as `/sys/block` shows them.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
+use std::{fmt, io};
 
 /// Where the kernel shows its block devices.
 pub const SYS_BLOCK: &str = "/sys/block";
@@ -50,11 +50,30 @@ impl Device {
         format!("nbd{}", self.0)
     }
 
-    /// Whether the device is attached. An attached device has a pid or a nonzero size in sysfs.
+    /// Whether the device is attached or held. An attached one has a pid or a size in sysfs.
     pub fn is_busy(self, sys_block: &Path) -> bool {
         let shown = sys_block.join(self.name());
         let size = std::fs::read_to_string(shown.join("size")).unwrap_or_default();
-        shown.join("pid").exists() || !matches!(size.trim(), "" | "0")
+        shown.join("pid").exists() || !matches!(size.trim(), "" | "0") || self.is_held(sys_block)
+    }
+
+    /// Whether a mapping refers to the device. It would write into the device's next volume.
+    fn is_held(self, sys_block: &Path) -> bool {
+        let holders = std::fs::read_dir(sys_block.join(self.name()).join("holders"));
+        holders.is_ok_and(|mut holders| holders.next().is_some())
+    }
+
+    /// The device to ask the kernel for, which is never a held one. `None` lets the kernel choose.
+    pub(crate) fn choose(wanted: Option<Self>, sys_block: &Path) -> io::Result<Option<Self>> {
+        // The kernel skips an attached device by itself, and its choice is free of races.
+        let is_at_risk = |device: &Self| {
+            device.is_held(sys_block) && !sys_block.join(device.name()).join("pid").exists()
+        };
+        match wanted {
+            Some(device) if device.is_held(sys_block) => Err(io::ErrorKind::ResourceBusy.into()),
+            None if Self::all(sys_block).iter().any(is_at_risk) => Ok(Some(Self::free(sys_block))),
+            _ => Ok(wanted),
+        }
     }
 
     /// The first free device. If all are in use, returns the first unused number, for which the
@@ -112,6 +131,19 @@ mod tests {
             show(sys.path(), &format!("nbd{number}"), "8", true);
         }
         assert_eq!(Device::free(sys.path()), Device(16));
+    }
+
+    #[test]
+    fn a_device_below_a_mapping_is_not_used_again() {
+        let sys = tempfile::tempdir().unwrap();
+        let choose = |wanted| Device::choose(wanted, sys.path()).map_err(|error| error.kind());
+        show(sys.path(), "nbd0", "0", false);
+        std::fs::create_dir(sys.path().join("nbd0/holders")).unwrap();
+        assert_eq!(choose(None), Ok(None));
+        std::fs::create_dir(sys.path().join("nbd0/holders/dm-0")).unwrap();
+        assert!(Device(0).is_busy(sys.path()));
+        assert_eq!(choose(None), Ok(Some(Device(1))));
+        assert_eq!(choose(Some(Device(0))), Err(io::ErrorKind::ResourceBusy));
     }
 
     #[test]

@@ -41,6 +41,7 @@ impl Driver for Kernel {
         setup: &Setup,
         socket: BorrowedFd<'_>,
     ) -> io::Result<Device> {
+        let device = Device::choose(device, Path::new(SYS_BLOCK))?;
         let id = setup.id.to_string();
         let mut attributes = vec![
             Attribute::Size(setup.size),
