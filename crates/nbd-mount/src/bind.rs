@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use nbd_attach::{Device, device_files};
+use nbd_attach::device_files;
 
 use crate::disk::run;
 use crate::{Attached, Error, Mounter};
@@ -46,9 +46,23 @@ impl Mounter {
     /// # Errors
     /// The volume has no working device with these rights, or `to` has another mount.
     pub fn bind_device(&self, volume: &str, to: &Path, read_only: bool) -> Result<(), Error> {
+        match self.device_to_bind(volume, to, read_only)? {
+            Some(attached) if attached.has_mapping() => Err(Error::NoKey),
+            Some(attached) => bind_file(attached.device.to_string(), to),
+            None => Ok(()),
+        }
+    }
+
+    /// `None` if `to` already shows the volume.
+    pub(crate) fn device_to_bind(
+        &self,
+        volume: &str,
+        to: &Path,
+        read_only: bool,
+    ) -> Result<Option<Attached>, Error> {
         if let Some((mount, attached)) = self.mounted_at(volume, to)? {
             let is_same = mount.is_raw() && attached.target.read_only == read_only;
-            return if is_same { Ok(()) } else { Err(Error::Occupied(mount.point)) };
+            return if is_same { Ok(None) } else { Err(Error::Occupied(mount.point)) };
         }
         let mut devices = self.devices(volume)?;
         devices.sort_by_key(Attached::has_failed);
@@ -58,7 +72,7 @@ impl Mounter {
         if read_only {
             attached = self.attach(volume, true, Duration::ZERO)?;
         }
-        bind_file(attached.unless_migratable()?.device, to)
+        attached.unless_migratable().map(Some)
     }
 
     /// Undoes [`Self::bind`] or [`Self::bind_device`], and deletes the mount point.
@@ -85,13 +99,13 @@ fn scratch_path(path: &Path) -> PathBuf {
     path.with_added_extension("cinderblock")
 }
 
-pub(crate) fn bind_file(device: Device, to: &Path) -> Result<(), Error> {
+pub(crate) fn bind_file(device: impl AsRef<Path>, to: &Path) -> Result<(), Error> {
     // The mount table would not show that a file from a copy of `/dev` is a device.
     if !device_files::is_devtmpfs() {
         return Err(Error::NoDevtmpfs);
     }
     File::options().append(true).create(true).open(to).map_err(Error::file(to))?;
-    run(Command::new("mount").arg("--bind").arg(device.to_string()).arg(to))
+    run(Command::new("mount").arg("--bind").arg(device.as_ref()).arg(to))
 }
 
 fn bind_directory(from: &Path, to: &Path, options: &str) -> Result<(), Error> {

@@ -10,9 +10,10 @@ use nbd_attach::{
 };
 use nbd_service::HostPort;
 use parking_lot::Mutex;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::limits::{FIRST_DEVICE, RETRY_DELAY, SECTOR_BYTES};
+use crate::luks::Mapping;
 use crate::mounts::{self, Mount};
 use crate::{Busy, Error, Guard, blank};
 
@@ -69,6 +70,10 @@ impl Attached {
 
     pub fn volume(&self) -> &str {
         &self.target.volume
+    }
+
+    pub(crate) fn has_mapping(&self) -> bool {
+        Mapping::of(self.device).path().is_some()
     }
 
     pub(crate) fn is_migratable(&self) -> bool {
@@ -237,9 +242,18 @@ impl Mounter {
         if let Some(mount) = mounts::all()?.into_iter().find(|it| it.device() == Some(*device)) {
             return Err(Error::StillMounted(mount.point));
         }
+        Mapping::of(*device).close()?;
         self.machine.detach(*device, attached.has_failed())?;
         info!(volume = target.volume, %device, "detached");
         Ok(())
+    }
+
+    /// Callers do not undo a failed call, so its device would keep other machines out.
+    pub(crate) fn undo_attach(&self, attached: &Attached) {
+        if let Err(error) = self.detach_device(attached) {
+            let volume = attached.volume();
+            warn!(volume, %error, "the device stays attached after a failed mount");
+        }
     }
 
     /// Gives the device the size of its volume, and returns that size.

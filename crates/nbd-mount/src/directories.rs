@@ -10,9 +10,10 @@ use nbd_attach::{AttachOptions, Target, WriterFile, WriterId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::devices::block_on;
-use crate::disk::Disk;
 use crate::limits::SECTOR_BYTES;
-use crate::{Attached, Error, FileSystem, Flags, MountOptions, Mounter, format, mounts};
+use crate::luks::{self, Unlocked, Writes};
+use crate::mounter::lock_content;
+use crate::{Attached, Error, FileSystem, Flags, Keys, MountOptions, Mounter, format, mounts};
 
 /// Mounts volumes and snapshots of any cluster at directories.
 #[derive(Debug)]
@@ -53,7 +54,30 @@ impl Directories {
     /// # Errors
     /// As [`Mounter::mount`]. No new device remains.
     pub fn mount(&self, request: &Request<'_>, path: &Path) -> Result<Outcome, Error> {
+        self.mount_with_keys(request, None, path).map(|(outcome, _)| outcome)
+    }
+
+    /// As [`Self::mount`]. With `keys`, the volume is encrypted, and the current key replaces the
+    /// earlier ones even if the volume is already mounted. Also returns why that change has failed.
+    ///
+    /// # Errors
+    /// Also if no key fits, or the volume has plain content.
+    pub fn mount_with_keys(
+        &self,
+        request: &Request<'_>,
+        keys: Option<&Keys>,
+        path: &Path,
+    ) -> Result<(Outcome, Option<Error>), Error> {
         let Target { volume, read_only, .. } = request.target;
+        if keys.is_some() {
+            luks::require_support()?;
+        }
+        let unlock = |attached: &Attached, writes| {
+            keys.map_or_else(
+                || Ok(Unlocked::default()),
+                |keys| self.mounter.unlock(attached, keys, writes),
+            )
+        };
         // Another kind of mount, such as an empty tmpfs, is a directory like any other.
         if mounts::has_device(path)?
             && let Some((mount, attached)) = self.mounter.mounted_at(volume, path)?
@@ -63,13 +87,25 @@ impl Directories {
                 return Err(Error::Occupied(mount.point));
             }
             if attached.failure(Some(&mount)).is_none() {
-                return Ok(Outcome::Unchanged);
+                // Such a command would also store a mount at boot that cannot work.
+                if mount.is_encrypted() && keys.is_none() {
+                    return Err(Error::NoKey);
+                }
+                return Ok((Outcome::Unchanged, unlock(&attached, Writes::Keys)?.key_change_error));
             }
             self.unmount(volume, path)?;
         }
         let attached = self.attach(request.target)?;
+        let new = request.file_system.unwrap_or_default();
+        let writes =
+            if request.may_format { Writes::KeysAndFormat(Some(new)) } else { Writes::Keys };
+        let mount = |Unlocked { is_formatted, key_change_error }| {
+            let outcome = self.mount_device(&attached, request, keys, path)?;
+            Ok((if is_formatted { Outcome::Formatted(new) } else { outcome }, key_change_error))
+        };
         // The first error explains more than a second one.
-        self.mount_device(&attached, request, path)
+        unlock(&attached, writes)
+            .and_then(mount)
             .inspect_err(|_| drop(self.mounter.detach_device(&attached)))
     }
 
@@ -77,6 +113,12 @@ impl Directories {
     fn attach(&self, target: &Target) -> Result<Attached, Error> {
         // A writer would create a missing volume, but a reader does not.
         block_on(Target { read_only: true, ..target.clone() }.size())??;
+        // After a plain `umount`, the mapping keeps a failed device and its writer ID in use.
+        for attached in self.own_devices(&target.volume)? {
+            if attached.has_failed() && attached.has_mapping() {
+                self.detach_unless_mounted(&attached)?;
+            }
+        }
         // A file system that was made on a device with small blocks mounts on no other.
         let options =
             AttachOptions { device: None, block_size: SECTOR_BYTES, retry_for: Duration::ZERO };
@@ -91,15 +133,22 @@ impl Directories {
         &self,
         attached: &Attached,
         request: &Request<'_>,
+        keys: Option<&Keys>,
         path: &Path,
     ) -> Result<Outcome, Error> {
-        let found = format::existing(&Disk::lock(attached.device.to_string())?)?;
+        let found = format::existing(&lock_content(attached, keys.is_some())?)?;
         if found.is_none() && !request.may_format {
             return Err(Error::NoFileSystem);
         }
         let file_system = request.file_system.or(found).unwrap_or_default();
         let (read_only, flags) = (request.target.read_only, request.flags.to_vec());
-        let mut options = MountOptions { file_system, read_only, flags, retry_for: Duration::ZERO };
+        let mut options = MountOptions {
+            file_system,
+            read_only,
+            flags,
+            retry_for: Duration::ZERO,
+            keys: keys.cloned(),
+        };
         // systemd then unmounts it before the network and the device manager stop.
         options.flags.push("_netdev".to_owned());
         match self.mounter.mount_device(attached, path, &options) {

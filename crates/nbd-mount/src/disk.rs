@@ -3,11 +3,11 @@
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use nbd_attach::device_files;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Advice, Mode, OFlags};
 use rustix::io::Errno;
 
 use crate::Error;
@@ -47,8 +47,17 @@ impl Disk {
 
     /// Whether any mount namespace has the device mounted.
     pub(crate) fn is_claimed(&self) -> bool {
-        let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC;
-        rustix::fs::open(&self.path, flags, Mode::empty()).err() == Some(Errno::BUSY)
+        is_claimed(&self.path)
+    }
+
+    pub(crate) fn sync(&self) -> Result<(), Error> {
+        self.file.sync_all().map_err(Error::file(&self.path))
+    }
+
+    /// Makes the next reads come from the cluster.
+    pub(crate) fn drop_cache(&self) -> Result<(), Error> {
+        let dropped = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed);
+        dropped.map_err(|cause| Error::file(&self.path)(cause.into()))
     }
 
     pub(crate) fn read(&self, offset: u64) -> Result<Block, Error> {
@@ -69,19 +78,29 @@ impl Disk {
 
     /// Runs a program that shares the lock.
     pub(crate) fn run(&self, command: &mut Command) -> Result<(), Error> {
-        run_with(command, self.file.try_clone().map_err(Error::file(&self.path))?.into())
+        run_with(command, self.file.try_clone().map_err(Error::file(&self.path))?.into()).map(drop)
     }
+}
+
+pub(crate) fn is_claimed(device: &Path) -> bool {
+    let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC;
+    rustix::fs::open(device, flags, Mode::empty()).err() == Some(Errno::BUSY)
 }
 
 /// Runs a program that opens no device.
 pub(crate) fn run(command: &mut Command) -> Result<(), Error> {
+    output(command).map(drop)
+}
+
+/// As [`run`], and returns what the program has printed.
+pub(crate) fn output(command: &mut Command) -> Result<Vec<u8>, Error> {
     run_with(command, Stdio::null())
 }
 
 /// The error omits the arguments, because mount options can contain secrets.
-fn run_with(command: &mut Command, input: Stdio) -> Result<(), Error> {
+fn run_with(command: &mut Command, input: Stdio) -> Result<Vec<u8>, Error> {
     let (code, reason) = match command.env("LC_ALL", "C").stdin(input).output() {
-        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) if output.status.success() => return Ok(output.stdout),
         Ok(output) => {
             let text = [output.stderr, output.stdout].join(&b' ');
             let text = String::from_utf8_lossy(&text);

@@ -45,6 +45,27 @@ pub enum Error {
          --mount-dev of nbd-csi and nbd-attach does"
     )]
     NoDevtmpfs,
+    #[error("the volume is encrypted, but no key was given")]
+    NoKey,
+    #[error(
+        "no listed key opens the volume: give its key as `key`, or as `previous-1` to replace it"
+    )]
+    WrongKey,
+    #[error(
+        "the volume has data that is not encrypted, or has lost its header, so it was not \
+         formatted: to encrypt files, copy them into a new volume"
+    )]
+    NotEncrypted,
+    #[error("the volume has no complete LUKS2 header: mount it once as its only writer")]
+    NoHeader,
+    #[error("the volume's LUKS2 header is refused, because {0}: restore a snapshot or a backup")]
+    BadHeader(String),
+    #[error("with encryption, the volume needs {} MiB: grow the volume", .0 >> 20)]
+    TooSmallToEncrypt(u64),
+    #[error("encryption needs cryptsetup 2.4 or later: install the package cryptsetup-bin")]
+    NoCryptsetup,
+    #[error("encryption needs the kernel module dm-crypt: run `modprobe dm-crypt` on the machine")]
+    NoDmCrypt,
     #[error("{program} failed: {reason}")]
     Program { program: String, code: Option<i32>, reason: String },
     #[error("cannot use {}: {cause}", .path.display())]

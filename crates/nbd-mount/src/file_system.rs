@@ -19,6 +19,14 @@ pub enum FileSystem {
     Xfs,
 }
 
+/// What the unwritten blocks of a disk read as.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Background {
+    Zeroes,
+    /// A mapping decrypts the zeroes of a hole.
+    Noise,
+}
+
 /// What the first block of a volume says about its file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Superblock {
@@ -38,22 +46,26 @@ impl FileSystem {
         }
     }
 
-    /// Formats a disk that reads as zeroes. A discard would erase the marker, so none is allowed.
-    pub(crate) fn make(self, disk: &Disk) -> Result<(), Error> {
+    /// Formats a disk. A discard would erase the marker, so none is allowed.
+    pub(crate) fn make(self, disk: &Disk, background: Background) -> Result<(), Error> {
         let size = format!("{}k", disk.usable() >> 10);
         if self == Self::Xfs {
             // With smaller sectors, a device with blocks of 4 KiB could not mount it.
             let flags = ["-q", "-f", "-K", "-s", "size=4096", "-d", &format!("size={size}")];
             return disk.run(Command::new("mkfs.xfs").args(flags).arg(&disk.path));
         }
-        let make = |option| {
-            let flags = ["-q", "-F", "-b4096", "-m0", "-E", &format!("nodiscard,{option}=1")];
+        let make = |options: &str| {
+            let flags = ["-q", "-F", "-b4096", "-m0", "-E", &format!("nodiscard,{options}")];
             disk.run(Command::new("mkfs.ext4").args(flags).arg(&disk.path).arg(&size))
         };
-        match make(PREZEROED) {
+        if background == Background::Noise {
+            // A repair would take noise in the tables for inodes.
+            return make("lazy_itable_init=0,lazy_journal_init=0");
+        }
+        match make(&format!("{PREZEROED}=1")) {
             // The option needs e2fsprogs 1.47.
             Err(Error::Program { reason, .. }) if reason.contains(PREZEROED) => {
-                make("lazy_journal_init")
+                make("lazy_journal_init=1")
             }
             made => made,
         }

@@ -8,6 +8,7 @@
 //! - `directories`: the mounts of `nbdctl mount`. [`image`]: those of `nbdctl repo mount`.
 //! - `migration`: raw devices that pass between machines. `trim`: frees deleted files' space.
 //! - `format`: decides whether a volume may be formatted. `blank`: asks the cluster for that.
+//! - `luks`: the encryption of a volume. `keys`: its keys. `encrypted`: its calls for CSI.
 //! - `file_system`: what differs between ext4 and XFS.
 //! - `disk`: an open device, and the programs that work on it.
 //! - [`mounts`]: the mount table.
@@ -19,11 +20,14 @@ mod busy;
 mod devices;
 mod directories;
 mod disk;
+mod encrypted;
 mod error;
 mod file_system;
 mod format;
 pub mod image;
+mod keys;
 mod limits;
+mod luks;
 mod migration;
 mod mounter;
 pub mod mounts;
@@ -35,5 +39,8 @@ pub use devices::{Attached, Flags, Mounter};
 pub use directories::{Directories, Outcome, Request};
 pub use error::Error;
 pub use file_system::FileSystem;
+pub use keys::{KeyError, Keys};
+pub use limits::HEADER_BYTES;
+pub use luks::require_support as require_encryption;
 pub use mounter::MountOptions;
 pub use socket::listen;

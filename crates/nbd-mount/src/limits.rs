@@ -26,3 +26,18 @@ pub(crate) const TRIM_STEPS_MAX: u64 = 64;
 
 /// The pause after each step of a trim, in which a waiting unmount gets its turn.
 pub(crate) const TRIM_PAUSE: Duration = Duration::from_millis(100);
+
+/// The start of an encrypted volume, which holds its LUKS2 header. This is room for 8 keys.
+pub const HEADER_BYTES: u64 = 2 << 20;
+
+/// A shorter key is easy to guess. The prompt of `cryptsetup` takes no longer one.
+pub(crate) const KEY_BYTES_MIN: usize = 16;
+pub(crate) const KEY_BYTES_MAX: usize = 512;
+
+/// Each earlier key can cost a mount one key derivation for each slot.
+pub(crate) const PREVIOUS_KEYS_MAX: usize = 8;
+
+/// The memory of one key derivation, and how many run at a time. The default of `cryptsetup` is up
+/// to 1 GiB for each, which would exceed the memory limit of a driver's pod.
+pub(crate) const DERIVATION_KIB: u64 = 32 << 10;
+pub(crate) const DERIVATIONS_MAX: usize = 2;

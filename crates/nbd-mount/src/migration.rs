@@ -40,11 +40,11 @@ impl Mounter {
             // A repeated call keeps its device, even after the virtual machine has left it.
             return self.bind_device(volume, to, false);
         }
-        bind_file(self.last_device(volume, retry_for)?.device, to)
+        bind_file(self.last_device(volume, retry_for)?.device.to_string(), to)
     }
 
     /// An earlier device is of no use: the next write of the running virtual machine would end it.
-    fn last_device(&self, volume: &str, retry_for: Duration) -> Result<Attached, Error> {
+    pub(crate) fn last_device(&self, volume: &str, retry_for: Duration) -> Result<Attached, Error> {
         let target = self.new_target(volume, false)?;
         let attach =
             |migration| self.try_attach(&Target { migration, ..target.clone() }, SECTOR_BYTES);
@@ -66,7 +66,7 @@ impl Mounter {
         })
     }
 
-    fn migratable_devices(&self, volume: &str) -> Result<Vec<Attached>, Error> {
+    pub(crate) fn migratable_devices(&self, volume: &str) -> Result<Vec<Attached>, Error> {
         Ok(self.devices(volume)?.into_iter().filter(Attached::is_migratable).collect())
     }
 }

@@ -10,8 +10,9 @@ use tracing::warn;
 use crate::disk::Disk;
 use crate::file_system::Superblock;
 use crate::limits::BLOCK_BYTES;
+use crate::luks::{self, Mapping, Writes};
 use crate::mounts::{self, Mount};
-use crate::{Attached, Error, FileSystem, Mounter, format};
+use crate::{Attached, Error, FileSystem, Keys, Mounter, format};
 
 /// How to mount a volume. The type has no `Debug`, because `flags` can contain secrets.
 #[derive(Clone, Default)]
@@ -23,6 +24,8 @@ pub struct MountOptions {
     pub flags: Vec<String>,
     /// How long to wait for a server, or for another writer to lose the volume.
     pub retry_for: Duration,
+    /// With keys, the volume must be encrypted or blank. Without, it must not be encrypted.
+    pub keys: Option<Keys>,
 }
 
 impl Mounter {
@@ -33,6 +36,9 @@ impl Mounter {
     /// The volume is missing, has another writer or has other content, or `path` is occupied.
     pub fn mount(&self, volume: &str, path: &Path, options: &MountOptions) -> Result<(), Error> {
         let MountOptions { file_system, read_only, .. } = *options;
+        if options.keys.is_some() {
+            luks::require_support()?;
+        }
         let must_start_anew = match self.mounted_at(volume, path)? {
             // An interrupted replay can have left a writable device, with or without its mount.
             None if read_only => true,
@@ -53,7 +59,7 @@ impl Mounter {
         match self.attach_and_mount(volume, read_only, path, options) {
             // The clone of a mounted volume has its newest data in the journal. Only a writable
             // device can replay that, and a read-only mount does so.
-            Err(Error::Program { .. }) if read_only => {
+            Err(Error::Program { program, .. }) if read_only && program != luks::PROGRAM => {
                 self.attach_and_mount(volume, false, path, options)?;
                 self.unmount(volume, path)?;
                 self.attach_and_mount(volume, true, path, options)
@@ -71,14 +77,19 @@ impl Mounter {
     ) -> Result<(), Error> {
         let attached =
             self.attach_with(volume, as_reader, BLOCK_BYTES as u64, options.retry_for)?;
-        // Callers do not undo a failed call, so the device would keep other machines out.
-        self.mount_device(&attached, path, options).inspect_err(|_| {
-            if let Err(error) = self.detach_device(&attached) {
-                warn!(volume, %error, "the device stays attached after a failed mount");
-            }
-        })
+        let writes = if options.read_only {
+            Writes::Nothing
+        } else {
+            Writes::KeysAndFormat(Some(options.file_system))
+        };
+        let unlocked = options.keys.as_ref().map(|keys| self.unlock(&attached, keys, writes));
+        unlocked
+            .transpose()
+            .and_then(|_| self.mount_device(&attached, path, options))
+            .inspect_err(|_| self.undo_attach(&attached))
     }
 
+    /// An encrypted volume must have its mapping.
     pub(crate) fn mount_device(
         &self,
         attached: &Attached,
@@ -86,10 +97,14 @@ impl Mounter {
         options: &MountOptions,
     ) -> Result<(), Error> {
         let MountOptions { file_system, read_only, .. } = *options;
-        let disk = Disk::lock(attached.device.to_string())?;
+        let disk = lock_content(attached, options.keys.is_some())?;
         if mounts::at(path)?.is_none_or(|mount| mount.device() != Some(attached.device)) {
             if !disk.is_claimed() {
-                format::ensure(&disk, file_system, read_only, || self.is_blank(attached))?;
+                if options.keys.is_some() {
+                    format::require(&disk, file_system)?;
+                } else {
+                    format::ensure(&disk, file_system, read_only, || self.is_blank(attached))?;
+                }
                 if !read_only {
                     file_system.check(&disk)?;
                 }
@@ -125,8 +140,12 @@ impl Mounter {
                 continue;
             }
             size = Ok(grown?);
+            let is_encrypted = attached.has_mapping();
+            if is_encrypted {
+                Mapping::of(attached.device).grow(&Disk::lock(attached.device.to_string())?)?;
+            }
             if writable_mount(&attached)?.is_some() {
-                grow_file_system(&attached, &Disk::lock(attached.device.to_string())?)?;
+                grow_file_system(&attached, &lock_content(&attached, is_encrypted)?)?;
             }
         }
         size
@@ -182,14 +201,30 @@ impl Mounter {
         while let Some(mount) = mounts::at(path)? {
             // After a forced detach, a device belongs to no volume, and its mount must still go.
             let Some(device) = mount.device() else { return Err(Error::Occupied(mount.point)) };
-            if self.volume_of(device)?.is_some_and(|owner| owner != volume) {
+            let owner = self.volume_of(device)?;
+            if owner.as_ref().is_some_and(|owner| owner != volume) {
                 return Err(Error::Occupied(mount.point));
             }
             // A step of a trim keeps the mount busy.
             let _point = self.points.lock(&mount.point.to_string_lossy());
-            mount.remove()?;
+            if owner.is_some() {
+                mount.remove()?;
+            } else {
+                mount.remove_detached()?;
+            }
         }
         Ok(())
+    }
+}
+
+/// The disk that holds the file system: the device, or its mapping.
+pub(crate) fn lock_content(attached: &Attached, is_encrypted: bool) -> Result<Disk, Error> {
+    if is_encrypted {
+        Mapping::of(attached.device).lock()
+    } else if attached.has_mapping() {
+        Err(Error::NoKey)
+    } else {
+        Disk::lock(attached.device.to_string())
     }
 }
 

@@ -10,6 +10,7 @@ use nbd_attach::Device;
 
 use crate::Error;
 use crate::disk::run;
+use crate::luks::Mapping;
 
 const OWN_TABLE: &str = "/proc/self/mountinfo";
 
@@ -29,15 +30,30 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// The NBD device that has the file system, or whose device file is mounted.
+    /// The NBD device that has the file system, or whose device file is mounted. A mapping can
+    /// lie between the two.
     pub fn device(&self) -> Option<Device> {
         let name = if self.is_raw() { self.root.file_name()?.to_str()? } else { &self.source };
-        name.parse().ok()
+        name.parse().ok().or_else(|| Some(self.mapping()?.device))
+    }
+
+    /// Whether the mount reaches its NBD device through the mapping of an encrypted volume.
+    pub fn is_encrypted(&self) -> bool {
+        self.mapping().is_some()
+    }
+
+    fn mapping(&self) -> Option<Mapping> {
+        let file = if self.is_raw() {
+            self.root.as_path()
+        } else {
+            Path::new(self.source.strip_prefix("/dev/")?)
+        };
+        Mapping::named(file.file_name()?.to_str()?)
     }
 
     /// The NBD device and, unless all of it is mounted, the number of the partition.
     pub fn partition(&self) -> Option<(Device, Option<u8>)> {
-        match self.source.split_once('p') {
+        match self.source.split_once('p').filter(|_| !self.is_encrypted()) {
             Some((device, number)) => Some((device.parse().ok()?, Some(number.parse().ok()?))),
             None => Some((self.device()?, None)),
         }
@@ -65,6 +81,19 @@ impl Mount {
     /// The file system is in use.
     pub fn remove(&self) -> Result<(), Error> {
         run(Command::new("umount").arg("--no-canonicalize").arg(&self.point))
+    }
+
+    /// Unmounts a device that was detached by force. Its mapping ends with its last mount.
+    ///
+    /// # Errors
+    /// The file system or the mapping is in use.
+    pub fn remove_detached(&self) -> Result<(), Error> {
+        let mapping = self.mapping();
+        self.remove()?;
+        match mapping {
+            Some(own) if all()?.iter().all(|other| other.mapping() != mapping) => own.close(),
+            _ => Ok(()),
+        }
     }
 
     fn parse(line: &[u8]) -> Option<Self> {
@@ -146,6 +175,19 @@ mod tests {
         assert_eq!(raw.device(), "nbd8".parse().ok());
         let other = Mount::parse(b"38 35 8:1 /nbd8 /c rw - ext4 /dev/sda1 rw").unwrap();
         assert_eq!(other.device(), None);
+    }
+
+    #[test]
+    fn a_mapping_leads_to_its_device() {
+        let parse = |source| {
+            Mount::parse(format!("1 2 253:0 / /a rw - xfs {source} rw").as_bytes()).unwrap()
+        };
+        let mount = parse("/dev/mapper/cinderblock-nbd7");
+        assert_eq!(mount.partition(), Some((Device::from(7), None)));
+        assert!(mount.is_encrypted() && !parse("/dev/nbd7").is_encrypted());
+        for other in ["/dev/mapper/nbd7", "/dev/mapper/cinderblock-root", "nfs:/cinderblock-nbd7"] {
+            assert_eq!(parse(other).device(), None, "{other}");
+        }
     }
 
     #[test]
