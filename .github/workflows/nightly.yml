@@ -25,6 +25,8 @@ jobs:
           # Each run has its own seeds, and a repeated run has the same ones.
           - name: simulation
             command: cargo xtask sim --seeds 20000 --from ${{ github.run_id }}00000
+          - name: simulated snapshot groups
+            command: cargo xtask sim --profile groups --seeds 1000 --from ${{ github.run_id }}00000
           - name: simulated services
             command: cargo xtask sim --services --seeds 1000 --from ${{ github.run_id }}00000
           - name: chaos

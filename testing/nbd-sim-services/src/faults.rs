@@ -188,6 +188,7 @@ impl Fault {
         match profile {
             Profile::Mixed => &[Self::Partition, Self::Takeover],
             Profile::Migration => &[Self::Takeover, Self::Reset, Self::Kill],
+            Profile::Groups => &[Self::Pause, Self::Reset, Self::Kill],
             Profile::Membership => &[Self::Kill],
             Profile::Damage => &[
                 Self::NewDisk,

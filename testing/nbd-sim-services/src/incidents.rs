@@ -5,6 +5,7 @@
 //!
 //! - `addresses`: addresses that come late or change.
 //! - `balancers`: starts and takeovers of load balancers.
+//! - `cuts`: the coordinator of a snapshot group dies.
 //! - `disks`: replaced and full disks, lost chunks and smaller logs.
 //! - `exits`: nodes that must end by themselves.
 //! - `limits`: requests that wait for the limit of their volume.
@@ -16,6 +17,7 @@
 
 mod addresses;
 mod balancers;
+mod cuts;
 mod disks;
 mod exits;
 mod limits;

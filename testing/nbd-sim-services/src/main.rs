@@ -11,13 +11,14 @@
 //! checks the replicas at the end. `releases` mixes programs of two format levels. `incidents`
 //! plays fixed sequences of faults. `growth` lets nodes join and leave, and splits shards.
 //! `residents` must survive these splits. `life` plays years of losses and repairs.
-//! `migrations` moves virtual machines between hosts.
+//! `migrations` moves virtual machines between hosts. `groups` takes snapshots at one instant.
 
 mod bursts;
 mod client;
 mod convergence;
 mod damaged_log;
 mod faults;
+mod groups;
 mod growth;
 mod host;
 mod http;

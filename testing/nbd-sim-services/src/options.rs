@@ -16,6 +16,9 @@ const LIFE_PERIOD: u64 = 16;
 /// One seed in this many migrates virtual machines. A draw would change the worlds of all seeds.
 const MIGRATION_PERIOD: u64 = 16;
 
+/// One seed in this many takes groups of snapshots, for the same reason.
+const GROUPS_PERIOD: u64 = 16;
+
 /// One seed in this many renames volumes, if its profile allows it.
 const RENAMES_PERIOD: u64 = 3;
 
@@ -57,6 +60,7 @@ impl WorldOptions {
             () if self.plant == Some(Plant::ForgetfulDisks) => None,
             () if seed % LIFE_PERIOD == GROWTH_PERIOD / 2 => Some(Profile::Life),
             () if seed % MIGRATION_PERIOD == 12 => Some(Profile::Migration),
+            () if seed % GROUPS_PERIOD == 10 => Some(Profile::Groups),
             () => seed.is_multiple_of(GROWTH_PERIOD).then_some(Profile::Growth),
         };
         let renames = seed.is_multiple_of(RENAMES_PERIOD) && self.fault.is_none();

@@ -26,6 +26,7 @@ impl Plant {
                 Fault::OF_HEALING,
                 Fault::OF_WRITER_QUEUE,
                 Fault::OF_WAITING_CONNECTIONS,
+                Fault::OF_GROUPS,
             ];
             all.chain(lists.into_iter().flatten().map(|&(name, of)| (name, Self::Earlier(of))))
         };

@@ -45,6 +45,9 @@ pub(crate) enum Profile {
     Life,
     /// Overlapping faults, and virtual machines migrate between hosts.
     Migration,
+    /// Overlapping faults, and a user takes snapshots of several volumes at one instant. Without
+    /// `--fault`, one world in three also has all that `growth` has.
+    Groups,
 }
 
 /// The cluster, its load and its faults. Machines are numbered from 1: nodes, load balancers, the
@@ -82,6 +85,8 @@ pub(crate) struct Scenario {
     pub(crate) snapshots: bool,
     /// A further user renames and undeletes volumes, and the services keep a history.
     pub(crate) renames: bool,
+    /// A further user takes groups of snapshots.
+    pub(crate) groups: bool,
     /// Each shard prefers its last two nodes as leaders.
     pub(crate) preferred_leaders: bool,
     /// The size of the one disk of all nodes, if they share one.
@@ -103,6 +108,9 @@ impl Scenario {
         ];
         let drawn = weighted[rng.random_range(0..weighted.len())];
         let profile = options.profile.unwrap_or(drawn);
+        let groups = profile == Profile::Groups;
+        let also_grows = groups && options.fault.is_none() && rng.random_ratio(1, 3);
+        let profile = if also_grows { Profile::Growth } else { profile };
         let mut faults = Fault::specific_to(profile).to_vec();
         if let Some(fault) = options.fault {
             faults = vec![fault];
@@ -148,6 +156,7 @@ impl Scenario {
             // Full disks free deleted volumes early, and the other profiles prescribe their load.
             renames: options.renames
                 && matches!(profile, Mixed | Damage | Membership | Profile::Growth),
+            groups,
             preferred_leaders: matches!(profile, Mixed | FullDisks) && rng.random_bool(0.3),
             shared_disk_bytes: None,
             sites: Vec::new(),
@@ -161,6 +170,11 @@ impl Scenario {
         if profile == Profile::Migration {
             // This is well below the writer timeout, so that no host becomes silent.
             scenario.duration = 15 * SECOND;
+        }
+        if profile == Profile::Groups {
+            (scenario.shards, scenario.duration) = (shards.max(2), 12 * SECOND);
+            // Further faults are aimed at the cuts.
+            (scenario.fault_interval, scenario.bursts) = (3 * SECOND, false);
         }
         if profile == Incident {
             scenario.fit_to_incident(rng);

@@ -33,8 +33,8 @@ use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
 use crate::{
-    bursts, convergence, host, migrations, naming, operator, releases, residents, snapshots,
-    volumes, watchdog,
+    bursts, convergence, groups, host, migrations, naming, operator, releases, residents,
+    snapshots, volumes, watchdog,
 };
 
 /// The usual length of a step: the resolution of tokio's timers.
@@ -290,6 +290,10 @@ impl World {
             self.begin_growth()?;
         }
         let mut programs = Vec::new();
+        if self.scenario.groups {
+            self.begin_groups()?;
+            programs.push(self.program(groups::run));
+        }
         if !self.scenario.is_quiet() {
             programs.push(self.program(volumes::run));
         }
@@ -343,6 +347,7 @@ impl World {
         let is_outage = self.scenario.profile == Profile::Outage;
         let end = self.now.plus(self.scenario.duration);
         let mut next_fault = self.now.plus(if is_outage { 2_900 * MILLISECOND } else { SECOND });
+        let mut pending = groups::Pending::new();
         while self.now < end {
             if self.now >= next_fault && !self.disks_forget {
                 let mean = self.scenario.fault_interval;
@@ -356,6 +361,9 @@ impl World {
             }
             if self.scenario.splits {
                 self.disturb_splits()?;
+            }
+            if self.scenario.groups {
+                self.disturb_cuts(&mut pending)?;
             }
             let needs_copies = self.disks_forget
                 || self.scenario.faults == [Fault::OldDisk] && self.fault_count == 0;

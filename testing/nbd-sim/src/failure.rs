@@ -3,6 +3,7 @@
 use std::fmt;
 
 use nbd_consensus::HardState;
+use nbd_model::cut::{CutId, CutState};
 use nbd_model::{LogIndex, ReplicaId, ShardId, Term, VolumeId, WriteRight};
 
 use crate::history::{OperationId, Value};
@@ -84,6 +85,14 @@ pub enum FailureKind {
     ChunksKept { node: usize, volume: VolumeId },
     #[error("node {node} has the snapshots {found:?}, not {expected:?}")]
     SnapshotsDiffer { node: usize, expected: Vec<VolumeId>, found: Vec<VolumeId> },
+    #[error("node {node} has the pending snapshots {found:?}, not {expected:?}")]
+    PendingDiffer {
+        node: usize,
+        expected: Vec<(VolumeId, CutState)>,
+        found: Vec<(VolumeId, CutState)>,
+    },
+    #[error("the snapshot group {cut} {reason}")]
+    BadGroup { cut: CutId, reason: &'static str },
     #[error("node {node} occupies {used} slots, but {needed} are needed")]
     SlotsLeaked { node: usize, used: u64, needed: u64 },
     /// A replica's volume cannot be read, or holds data that was never written.

@@ -3,6 +3,7 @@
 //! The ledger observes each replica's log writes and commit index, and checks that replicas agree.
 //! It also applies each committed entry to a simple reference model.
 
+mod cuts;
 mod naming;
 mod snapshots;
 mod timeline;
@@ -22,6 +23,7 @@ use nbd_model::{
 use nbd_shard::{LogWrite, ShardReplica};
 use nbd_store::RaftRecovered;
 
+use self::cuts::Member;
 use self::naming::Kept;
 pub use self::naming::SPARE_PREFIX;
 use self::snapshots::Snapshot;
@@ -202,6 +204,8 @@ struct Model {
     name_ids: BTreeMap<VolumeId, VolumeId>,
     /// The existing snapshots.
     snapshots: BTreeMap<VolumeId, Snapshot>,
+    /// Each snapshot that a cut has ever taken.
+    members: BTreeMap<VolumeId, Member>,
     /// See [`Ledger::generation`].
     generations: BTreeMap<VolumeId, usize>,
     /// Number of ids that volumes, snapshots and branches have taken.
@@ -218,6 +222,8 @@ struct Shard {
     /// not from its commit.
     served: LogIndex,
     committed: Vec<Entry>,
+    /// For each committed entry, [`Ledger::observations`] at its commit.
+    moments: Vec<u64>,
     leaders: BTreeMap<Term, ReplicaId>,
     model: Model,
 }
@@ -226,6 +232,8 @@ struct Shard {
 #[derive(Debug, Default)]
 pub struct Ledger {
     shards: BTreeMap<ShardId, Shard>,
+    /// The number of observed steps. It orders the commits of different shards.
+    observations: u64,
 }
 
 impl Ledger {
@@ -253,6 +261,8 @@ impl Ledger {
             shard.compare(number, id, index, mirror.entries.get(&index))?;
             mirror.compared = index;
         }
+        self.observations += 1;
+        shard.moments.resize(shard.committed.len(), self.observations);
         if brief.role == Role::Leader && brief.serving {
             shard.served = shard.served.max(brief.applied);
         }
@@ -416,6 +426,10 @@ impl Model {
                 | CommandKind::DeleteSnapshot
                 | CommandKind::CloneVolume
                 | CommandKind::RollbackVolume
+                | CommandKind::TakeCut
+                | CommandKind::CheckCut
+                | CommandKind::ConfirmCut
+                | CommandKind::DiscardCut
                 | CommandKind::OpenReader => {
                     let command = command.parse(data).expect("the user sends valid commands");
                     self.apply_to_snapshots(shard, index, command);
@@ -506,6 +520,9 @@ impl Model {
         let new = header.length / SECTOR_BYTES;
         let old = std::mem::replace(size, new);
         self.change(volume, index, Change::Resize(new));
+        if new != old {
+            self.note_change(volume, index);
+        }
         if new < old {
             self.changes.push((index, VolumeChange::Shrunk { volume, sectors: new..old }));
         }
@@ -516,6 +533,7 @@ impl Model {
         if is_allowed && self.volumes.remove(&id).is_some() {
             self.sessions.retain(|_, session| session.volume != id);
             self.writers.remove(&id);
+            self.discard_pending(id);
             for snapshot in self.snapshots_of(id) {
                 self.delete_snapshot(index, snapshot, true);
             }
@@ -543,6 +561,7 @@ impl Model {
             return;
         }
         self.effects.insert((header.session, header.seq));
+        self.note_change(header.volume, index);
         let first = header.offset / SECTOR_BYTES;
         let end = (header.offset + header.length) / SECTOR_BYTES;
         let written = match header.kind {

@@ -269,6 +269,8 @@ pub struct Profile {
     pub fetch_no_space_ppm: u32,
     /// `None` in runs that take no snapshots.
     pub snapshots: Option<SnapshotProfile>,
+    /// A further user takes snapshots of several volumes at one instant.
+    pub takes_groups: bool,
     pub network: NetworkProfile,
     pub disk: DiskProfile,
     /// The enabled faults, each with its mean interval.
@@ -355,6 +357,7 @@ impl Profile {
             page_chunks: 2,
             fetch_no_space_ppm: 0,
             snapshots: None,
+            takes_groups: false,
             network: NetworkProfile {
                 loss_ppm: 0,
                 duplicate_ppm: 0,
@@ -378,7 +381,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 36] = [
+    pub const NAMES: [&'static str; 37] = [
         "calm",
         "elections",
         "cut",
@@ -415,6 +418,7 @@ impl Profile {
         "sources",
         "direct",
         "megabytes",
+        "groups",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -457,6 +461,7 @@ impl Profile {
     /// | `sources` | like `histories` or `flattens`, and the source of a resync loses its disk |
     /// | `direct` | large and small writes while nodes lose power, and followers lag |
     /// | `megabytes` | like `direct`, with writes of up to 1 MiB |
+    /// | `groups` | cuts across shards, whose calls arrive late, twice or never |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
         let mut rng = Streams::new(seed).of(Purpose::Profile);

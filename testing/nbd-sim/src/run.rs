@@ -62,6 +62,8 @@ pub fn planted_faults() -> impl Iterator<Item = (&'static str, Fault)> {
         Fault::OF_DIRECT_WRITES,
         Fault::OF_PACING,
         Fault::OF_WRITER_QUEUE,
+        Fault::OF_GROUPS,
     ];
-    lists.into_iter().flatten().copied()
+    // Only the services hold volumes.
+    lists.into_iter().flatten().copied().filter(|(_, fault)| *fault != Fault::HoldStays)
 }

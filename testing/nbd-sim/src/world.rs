@@ -16,6 +16,7 @@
 //! - `writers`: clients that compete for a volume. `guests`: clients of snapshots and clones.
 //! - `hosts`: clients between which a virtual machine migrates.
 //! - `snapshots`, `branches`: take, clone and restore snapshots. `levels`: raises the format level.
+//! - `cuts`: takes snapshots of several volumes at one instant.
 //! - `catalogue`: resizes and deletes volumes. `damage`: repairs damaged chunks.
 //! - `nemesis`, `disks`, `links`: fault injection. `operator`: removes and replaces replicas.
 //! - `phases`: healing, and the final checks. `catch_up`: the checks of replicas that lagged.
@@ -27,6 +28,7 @@ mod catch_up;
 mod changes;
 mod clients;
 mod contents;
+mod cuts;
 mod damage;
 mod direct_writes;
 mod disks;
@@ -64,6 +66,7 @@ use nbd_store::{ChunkKey, SpaceReservation};
 use rand::rngs::StdRng;
 
 use self::clients::{Client, Workload};
+use self::cuts::Cuts;
 use self::event::{ScheduledEvent, TraceEvent, TracedRole};
 use self::front::Front;
 use self::nemesis::Nemesis;
@@ -183,6 +186,7 @@ pub struct World {
     clients: Vec<Client>,
     workload: Workload,
     user: User,
+    cuts: Cuts,
     volumes: Vec<Volume>,
     /// The node of each replica. Replica ids are never reused.
     replica_nodes: BTreeMap<(ShardId, ReplicaId), usize>,
@@ -225,6 +229,7 @@ impl World {
             clients: Vec::new(),
             workload: Workload::new(streams.of(Purpose::Workload), profile.operations),
             user: User::new(streams.of(Purpose::Snapshots)),
+            cuts: Cuts::default(),
             volumes: Vec::new(),
             replica_nodes: BTreeMap::new(),
             paused: vec![SimTime::default(); hosts],
@@ -248,6 +253,9 @@ impl World {
         world.make_fronts();
         world.make_clients();
         world.schedule_faults();
+        if world.profile.takes_groups {
+            world.schedule.after(0, ScheduledEvent::PollCuts);
+        }
         world.schedule.after(phases::PHASE_CHECK_INTERVAL, ScheduledEvent::CheckPhase);
         world
     }
@@ -336,6 +344,7 @@ impl World {
             | ScheduledEvent::FrontUp { .. }
             | ScheduledEvent::FaultDue(_)
             | ScheduledEvent::FaultStep(_)
+            | ScheduledEvent::PollCuts
             | ScheduledEvent::CheckPhase => None,
         }
     }
@@ -399,6 +408,7 @@ impl World {
             ScheduledEvent::FaultDue(kind) => self.on_fault_due(kind),
             ScheduledEvent::FaultStep(step) => self.on_fault_step(step),
             ScheduledEvent::Join { node, incarnation } => self.on_join(node, incarnation),
+            ScheduledEvent::PollCuts => self.on_poll_cuts(),
             ScheduledEvent::CheckPhase => self.on_check_phase(),
         }
     }
@@ -425,6 +435,12 @@ impl World {
         self.volumes_changed();
         self.check_copied_data(node, shard);
         self.watch_writers(node, shard);
+        if self.profile.takes_groups
+            && before.applied != after.applied
+            && let Err(kind) = self.check_cuts(node, shard)
+        {
+            self.fail(kind);
+        }
         if (before.role, before.term) != (after.role, after.term) {
             let (role, term) = (TracedRole(after.role), after.term.0);
             self.record(&TraceEvent::RoleChanged { node, shard: shard.0, role, term });

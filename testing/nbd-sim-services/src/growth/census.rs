@@ -99,7 +99,7 @@ pub(crate) struct Presence<'a> {
 
 impl Presence<'_> {
     pub(crate) async fn show(&self, replica: &Replica) -> Infallible {
-        while self.records.scenario.grows() {
+        while self.records.scenario.grows() || self.records.scenario.groups {
             self.records.census.lock().set_readers(self.node, Some(replica.readers()));
             self.records.census.lock().leaders.insert(self.node, replica.led_shards());
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -267,7 +267,7 @@ impl Census {
 
     /// Checks all changes since the last call.
     pub(crate) fn take(&mut self, now: SimTime) -> anyhow::Result<()> {
-        if self.has_ended {
+        if self.has_ended || self.sites.is_empty() {
             return Ok(());
         }
         self.now = now;

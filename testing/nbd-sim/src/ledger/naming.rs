@@ -48,6 +48,7 @@ impl Model {
         if delete.keep_until_ms == 0 {
             return self.delete(index, id, true);
         }
+        self.discard_pending(id);
         let snapshots = self.snapshots_of(id);
         self.end_sessions(|session| snapshots.contains(&session.volume));
         let snapshots = snapshots.iter().filter_map(|id| self.snapshots.remove_entry(id)).collect();

@@ -13,8 +13,8 @@ use crate::history::Value;
 /// An existing snapshot. Its content is in its timeline.
 #[derive(Debug)]
 pub(super) struct Snapshot {
-    volume: VolumeId,
-    name: String,
+    pub(super) volume: VolumeId,
+    pub(super) name: String,
 }
 
 impl Ledger {
@@ -52,6 +52,8 @@ impl Model {
                 self.clone_volume(shard, index, source, body.name)
             }
             Command::RollbackVolume(rollback) => self.roll_back(shard, index, &rollback),
+            Command::TakeCut(take) => self.take_cut(shard, index, &take),
+            Command::CutStep(order) => self.step_cut(index, &order),
             Command::DeleteSnapshot { snapshot, force, .. } => {
                 self.delete_snapshot(index, snapshot, force);
             }
@@ -139,6 +141,7 @@ impl Model {
         if let Some(name) = keep_as {
             self.take_snapshot(shard, index, volume, name);
         }
+        self.note_change(volume, index);
         // The new branch takes an id.
         self.next_id(shard);
         self.end_sessions(|session| session.volume == volume);
@@ -150,7 +153,7 @@ impl Model {
         self.changes.push((index, VolumeChange::Restored { volume, content }));
     }
 
-    fn generation(&self, id: VolumeId) -> usize {
+    pub(super) fn generation(&self, id: VolumeId) -> usize {
         self.generations.get(&id).copied().unwrap_or(0)
     }
 }

@@ -116,6 +116,10 @@ impl Profile {
                 (self.large_write_chunks_max, self.segment_bytes) = (32, 4 << 20);
                 &[]
             }
+            "groups" => {
+                self.stress_cuts(rng);
+                &[]
+            }
             _ => return false,
         };
         self.faults.extend(kinds.iter().map(|kind| (*kind, kind.mean_interval())));
@@ -134,6 +138,18 @@ impl Profile {
             renames: false,
             raises_level: false,
         });
+    }
+
+    /// Writes so rarely that many cuts pass without a hold, and many do not.
+    fn stress_cuts(&mut self, rng: &mut StdRng) {
+        use FaultKind::{Crash, CrashInCheckpoint, Partition, Recreate, Resize, Strand, Transfer};
+        self.stress_snapshots(rng);
+        self.snapshots.iter_mut().for_each(|of| of.commands_ppm = 150_000);
+        (self.takes_groups, self.nodes, self.balancers) = (true, 3, 2);
+        (self.shards, self.volumes, self.clients) = (rng.random_range(2..=3), 3, 3);
+        (self.operations, self.think_max) = (200, rng.span(150 * MILLISECOND, 500 * MILLISECOND));
+        let kinds = [Crash, CrashInCheckpoint, Partition, Recreate, Resize, Strand, Transfer];
+        self.faults.extend(kinds.map(|kind| (kind, rng.span(2 * SECOND, 10 * SECOND))));
     }
 
     /// Spreads a few small mutations over several seconds.

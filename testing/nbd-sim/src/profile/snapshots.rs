@@ -53,7 +53,7 @@ impl Profile {
     /// The same profile without snapshots and direct writes. Most then have format level 1.
     #[must_use]
     pub fn without_snapshots(self) -> Self {
-        Self { snapshots: None, large_writes_ppm: 0, ..self }
+        Self { snapshots: None, takes_groups: false, large_writes_ppm: 0, ..self }
     }
 
     /// Whether nodes store large writes directly in their data files.
@@ -77,7 +77,7 @@ impl Profile {
     #[must_use]
     pub const fn last_level(&self) -> FormatLevel {
         match self.snapshots {
-            _ if self.migrates => FormatLevel::HEALING,
+            _ if self.migrates || self.takes_groups => FormatLevel::HEALING,
             Some(SnapshotProfile { renames: true, .. }) => FormatLevel::GROWTH,
             _ if self.has_direct_writes() => FormatLevel::DIRECT_WRITES,
             None => FormatLevel::FIRST,

@@ -124,6 +124,7 @@ pub(super) enum ScheduledEvent {
         node: usize,
         incarnation: u32,
     },
+    PollCuts,
     CheckPhase,
 }
 
@@ -170,7 +171,7 @@ pub(super) enum TraceEvent<'a> {
 }
 
 impl ScheduledEvent {
-    /// The trace line of this event, which runs on `host`. Phase checks are not traced.
+    /// The trace line of this event, which runs on `host`. Polls and phase checks are not traced.
     pub(super) fn to_trace(&self, host: Option<Host>) -> Option<TraceEvent<'_>> {
         Some(match *self {
             Self::Tick { node, .. } => TraceEvent::Tick { node },
@@ -207,7 +208,7 @@ impl ScheduledEvent {
             Self::Join { node, .. } => TraceEvent::Join { node },
             Self::FaultDue(kind) => TraceEvent::FaultDue(kind),
             Self::FaultStep(ref step) => TraceEvent::FaultStep(step),
-            Self::CheckPhase => return None,
+            Self::PollCuts | Self::CheckPhase => return None,
         })
     }
 }

@@ -11,6 +11,7 @@ use nbd_planted::{Fault, is_planted};
 use nbd_session::{AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId};
 use rand::RngExt;
 
+use super::cuts::SentCall;
 use super::server::rejection;
 use super::writers::PendingClaim;
 use super::{Message, RefusalReason, ScheduledEvent, World};
@@ -65,6 +66,7 @@ pub(super) enum TaskKind {
     Claim(PendingClaim),
     OpenReader(PendingClaim),
     HoldRight,
+    Cut(Box<SentCall>),
     /// A command that may be rejected. Its success is counted under this name.
     OfUser(&'static str),
     /// Closing the session fences these operations.
@@ -559,6 +561,7 @@ impl World {
             }
             (TaskKind::Claim(claim), outcome) => self.on_claim_done(front, claim, &outcome),
             (TaskKind::OpenReader(claim), outcome) => self.on_reader_opened(front, claim, &outcome),
+            (TaskKind::Cut(sent), outcome) => self.on_call_done(&sent, outcome),
             (TaskKind::HoldRight, _) => {}
             (TaskKind::OfUser(_), Outcome::Rejected(_)) => self.count("commands rejected"),
             (TaskKind::OfUser(what), _) => self.count(what),

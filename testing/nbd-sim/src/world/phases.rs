@@ -101,6 +101,7 @@ impl World {
     /// Whether every node is a healthy member and nothing is in flight.
     fn is_quiescent(&self) -> bool {
         (0..self.nodes.len()).all(|n| self.is_healthy_member(n))
+            && self.are_cuts_settled()
             && self.fronts.iter().all(|front| front.up && front.tasks.is_empty())
             && self.clients[..self.profile.clients].iter().all(|client| {
                 client.outstanding.is_empty() && client.link.as_ref().is_some_and(|l| l.opened)
@@ -110,6 +111,9 @@ impl World {
     /// Describes the unfinished work, for the report of a stuck run.
     fn describe_pending(&self) -> String {
         let mut waits = Vec::new();
+        if !self.are_cuts_settled() {
+            waits.push("cuts are not settled".to_owned());
+        }
         for n in 0..self.nodes.len() {
             if !self.is_healthy_member(n) {
                 waits.push(format!("node {n} is not a healthy member"));
@@ -222,6 +226,7 @@ impl World {
                     Self::check_owners(n, &reader, &expected)?;
                 }
                 self.check_snapshot_list(n, &reader)?;
+                self.check_cuts(n, shard)?;
                 self.check_contents(n, &reader)?;
                 self.check_writers(n, &reader)?;
             }

@@ -114,7 +114,7 @@ impl World {
         self.submit(volumes[0].creator(), command, "snapshots taken");
     }
 
-    fn delete_snapshot(&mut self, shard: ShardId) -> Option<()> {
+    pub(super) fn delete_snapshot(&mut self, shard: ShardId) -> Option<()> {
         let (snapshot, force) = (self.draw_snapshot(shard)?, self.user.rng.chance(800_000));
         self.submit(
             shard,

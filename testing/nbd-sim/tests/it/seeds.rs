@@ -74,6 +74,15 @@ fn a_run_migrates_a_virtual_machine() {
 }
 
 #[test]
+fn a_run_takes_groups_and_settles_abandoned_cuts() {
+    let report = run(1, Profile::named("groups", 1).expect("the profile exists"), None, false);
+    assert_eq!(report.failure, None);
+    for what in ["groups taken", "callers killed", "overdue snapshots discarded"] {
+        assert!(report.counts.contains_key(what), "no {what} in {:#?}", report.counts);
+    }
+}
+
+#[test]
 fn a_run_has_writes_of_the_largest_size() {
     let profile = Profile::named("megabytes", 3).expect("the profile exists");
     let counts = run(3, profile, None, false).counts;
@@ -165,9 +174,11 @@ mod long {
         fn new_seeds_pass() {
             let first = nbd_testkit::first_new_seed();
             all_clean(first..first + NEW_SEEDS, Profile::draw, "");
-            // No random profile has a queue of writers.
-            let hosts = |seed| Profile::named("hosts", seed).expect("the profile exists");
-            all_clean(first..first + SEEDS_OF_PROFILE, hosts, " --profile hosts");
+            // No random profile has a queue of writers, or takes groups.
+            for name in ["hosts", "groups"] {
+                let draw = |seed| Profile::named(name, seed).expect("the profile exists");
+                all_clean(first..first + SEEDS_OF_PROFILE, draw, &format!(" --profile {name}"));
+            }
         }
     }
 }

@@ -49,6 +49,7 @@ cases! {
     format_early: ("upgrade", "downgrade"), 1, "locked out before";
     founders_form_again: ("incident", "removed-founders"), 1, "formed shard 0 again";
     held_volume_deleted: ("incident", "second-instance"), 1, "was deleted";
+    hold_stays: ("groups", "reset"), 1, "a hold must end";
     hung_disk_kept: ("life", "dying-disk"), 1, "must heal";
     install_ignores_stop: ("incident", "full-disk-in-resync"), 19, "after SIGTERM";
     last_copy_deleted: ("life", "lost-shard"), 6, "the last copy";
@@ -64,6 +65,7 @@ cases! {
     own_log_only: ("incident", "shared-disk"), 41, "overwrites must continue";
     panic_ignored: ("incident", "panic"), 1, "must end after a panic";
     partial_block_unrepaired: ("damage", "damaged-range"), 10, "input/output error";
+    pending_visible: ("groups", "reset"), 1, "attached the pending snapshot";
     raise_unprepared: ("upgrade", "downgrade"), 4, "not locked out";
     read_after_split: ("incident", "late-leader"), 1, "has read a moved volume";
     readiness_needs_all_shards: ("incident", "new-balancer"), 1, "must pass /readyz";
@@ -147,6 +149,8 @@ fn every_planted_fault_has_a_case() {
             .chain(Fault::OF_WAITING_CONNECTIONS)
             .map(|(name, _)| *name),
     );
+    // `nbd-sim` finds the other faults of groups.
+    all.extend(["hold-stays", "pending-visible"]);
     all.sort_unstable();
     assert_eq!(TESTED.iter().map(|test| plant_of(test)).collect::<Vec<_>>(), all);
 }
