@@ -8,6 +8,9 @@ use crate::server::ServerProcess;
 /// The format level that has snapshots.
 const LEVEL: u64 = 4;
 
+/// The format level that has snapshot groups.
+const GROUPS_LEVEL: u64 = 7;
+
 /// A control API of its own for one cluster. Names must be URL-safe.
 ///
 /// Each call panics if the control API refuses it.
@@ -23,14 +26,23 @@ impl Snapshots {
     /// As [`Cluster::control`], or on timeout.
     #[must_use]
     pub fn of(cluster: &Cluster) -> Self {
-        let control = cluster.control();
-        wait_for("the format level of snapshots", || {
-            let levels = control.get("/api/v1/cluster/upgrade").json();
-            let has_level = |shard: &Value| shard["level"].as_u64() >= Some(LEVEL);
+        let api = Self { control: cluster.control() };
+        api.wait_for_level(LEVEL);
+        api
+    }
+
+    /// Waits until all shards have the format level of snapshot groups.
+    pub fn wait_for_groups(&self) {
+        self.wait_for_level(GROUPS_LEVEL);
+    }
+
+    fn wait_for_level(&self, level: u64) {
+        wait_for(&format!("format level {level}"), || {
+            let levels = self.control.get("/api/v1/cluster/upgrade").json();
+            let has_level = |shard: &Value| shard["level"].as_u64() >= Some(level);
             let is_ready = levels["shards"].as_array().is_some_and(|all| all.iter().all(has_level));
             if is_ready { Ok(()) } else { Err(levels.to_string()) }
         });
-        Self { control }
     }
 
     pub const fn control(&self) -> &ServerProcess {
@@ -68,6 +80,20 @@ impl Snapshots {
     #[track_caller]
     pub fn delete(&self, id: &str) {
         self.call("DELETE", &format!("/snapshots/{id}?force=true"), &Value::Null);
+    }
+
+    /// Takes snapshots of several volumes at one instant, and returns the id of their group.
+    #[track_caller]
+    pub fn create_group(&self, volumes: &[String], name: &str) -> String {
+        let request = json!({"name": name, "volumes": volumes});
+        let group = self.call("POST", "/snapshot-groups", &request);
+        group["id"].as_str().expect("a group has an id").to_owned()
+    }
+
+    /// Deletes the snapshots of a group, and disconnects their clients.
+    #[track_caller]
+    pub fn delete_group(&self, id: &str) {
+        self.call("DELETE", &format!("/snapshot-groups/{id}?force=true"), &Value::Null);
     }
 
     /// Creates the volume `name` from `source`, which is `VOLUME@SNAPSHOT` or a volume.

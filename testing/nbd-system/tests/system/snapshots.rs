@@ -6,6 +6,7 @@ mod changes;
 mod clones;
 mod commands;
 mod copy;
+mod counters;
 mod interop;
 mod redirects;
 mod replication;
