@@ -43,6 +43,7 @@ pub struct VolumeRef {
     size: u64,
     /// The fill that the volume had when it was found.
     fill: Option<Fill>,
+    is_encrypted: bool,
 }
 
 /// Who knows the id that belongs to a name.
@@ -101,12 +102,18 @@ impl VolumeRef {
 
     /// A reference to a volume that `api` has reported.
     pub(crate) fn new(api: Arc<dyn ControlApi>, volume: Volume) -> Self {
+        let is_encrypted = volume.labels.contains_key(nbd_api::ENCRYPTION_LABEL);
         let Volume { name, id, branch, size, fill, .. } = volume;
-        Self { authority: Authority::ControlApi(api), name, id, branch, size, fill }
+        Self { authority: Authority::ControlApi(api), name, id, branch, size, fill, is_encrypted }
     }
 
     pub(crate) const fn fill(&self) -> Option<&Fill> {
         self.fill.as_ref()
+    }
+
+    /// Whether a label says that the volume must be encrypted. Never true for a snapshot.
+    pub const fn is_encrypted(&self) -> bool {
+        self.is_encrypted
     }
 
     pub const fn is_snapshot(&self) -> bool {

@@ -6,13 +6,17 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nbd_access::Project;
-use nbd_api::{CopyKind, CreateVolume, Labels, ProblemType, STANDBY_OF_LABEL, Snapshot, Volume};
+use nbd_api::{
+    CopyKind, CreateVolume, ENCRYPTION_LABEL, Labels, ProblemType, STANDBY_OF_LABEL, Snapshot,
+    Volume,
+};
 use nbd_api_client::{Client, Error, ListScope, requests};
 use nbd_model::snapshot::KEEP_LABEL;
 use nbd_mount::FileSystem;
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
+use crate::key_directory::key_name;
 use crate::last_list::LastList;
 use crate::limits::{DETACH_TIMEOUT, RETRY_DELAY, SLOW_FAILURE};
 use crate::name::Name;
@@ -43,32 +47,46 @@ impl Catalogue {
         self.silence.lock().is_some()
     }
 
-    /// An existing volume stays as it is, as with Docker's own driver.
-    pub(crate) fn create(&self, name: &Name, options: Options) -> Result<()> {
-        let file_system = match &options.from {
+    /// Returns whether the volume is new. An existing one stays as it is, as with Docker's driver.
+    pub(crate) fn create(&self, name: &Name, options: Options) -> Result<bool> {
+        let (file_system, key) = match &options.from {
             Some(from) => {
                 let source = from.split_once('@').map_or(from.as_str(), |(volume, _)| volume);
-                file_system(&self.get(&source.parse()?)?)
+                let source = self.get(&source.parse()?)?;
+                let inherited = key_name(&source)?;
+                ensure!(
+                    options.key.is_none() || inherited.is_some(),
+                    "the source is not encrypted, so its clone cannot be: omit key"
+                );
+                (file_system(&source), options.key.or(inherited))
             }
-            None => options.file_system.unwrap_or_default(),
+            None => (options.file_system.unwrap_or_default(), options.key),
         };
         let labels = [MANAGED, (FILE_SYSTEM, &file_system.to_string())];
+        let mut labels =
+            Labels::from(labels.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        labels.extend(key.as_ref().map(|key| (ENCRYPTION_LABEL.to_owned(), key.to_string())));
         let request = CreateVolume {
             size: options.size,
-            labels: Labels::from(labels.map(|(name, value)| (name.to_owned(), value.to_owned()))),
+            labels,
             source: options.from.map(|from| format!("{}{from}", self.project.prefix())),
             ..CreateVolume::new(name.in_project(&self.project), options.settings)
         };
         let volume = match self.api.ask(&requests::create_volume(&request, None)) {
             Err(error) if error.problem_type() == Some(ProblemType::VolumeExists) => {
                 *self.silence.lock() = None;
-                return self.get(name).map(drop);
+                let found = self.get(name)?;
+                ensure!(
+                    key.is_none() || key == key_name(&found)?,
+                    "the volume exists, but is not encrypted with this key: choose another name"
+                );
+                return Ok(false);
             }
             created => created?,
         };
         info!(volume = request.name, "created");
         self.last_list.update([(request.name, Some(volume))]);
-        Ok(())
+        Ok(true)
     }
 
     /// Answers from the last list if the request fails, or if the control API is silent.

@@ -6,7 +6,7 @@
 //! - `mounted`: mounts a volume for its first container, and releases it after the last one.
 //! - `containers`: asks the kernel which volumes are in use.
 //! - `restarts`: starts containers after an outage. `engine`: its calls to Docker.
-//! - `name`, `options`: the user's input.
+//! - `name`, `options`: the user's input. `key_directory`: the keys of encrypted volumes.
 //! - `json_file`: the files that outlast a restart.
 //!
 //! Docker shows errors only as text, so they have no types here.
@@ -15,6 +15,7 @@ mod catalogue;
 mod containers;
 mod engine;
 mod json_file;
+mod key_directory;
 mod last_list;
 mod limits;
 mod mounted;

@@ -17,7 +17,7 @@ use anyhow::{Context as _, Result, ensure};
 use nbd_access::Project;
 use nbd_attach::DialError;
 use nbd_attach::Error::Dial;
-use nbd_mount::{Busy, Error, FileSystem, MountOptions, Mounter, mounts};
+use nbd_mount::{Busy, Error, FileSystem, Keys, MountOptions, Mounter, mounts};
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
@@ -33,6 +33,15 @@ pub(crate) struct Settings {
     pub(crate) project: Project,
     pub(crate) retry_for: Duration,
     pub(crate) release_after: Duration,
+}
+
+/// What the labels of a volume say about its content.
+#[derive(Debug)]
+pub(crate) struct Content {
+    /// Only a volume without data gets it.
+    pub(crate) file_system: FileSystem,
+    /// `None` for a plain volume.
+    pub(crate) keys: Option<Keys>,
 }
 
 /// The context of a failed mount that may succeed once the cluster and the device manager run.
@@ -85,12 +94,12 @@ impl Mounted {
         self.mounter.answers(&self.volume(name))
     }
 
-    /// Returns the directory for containers. Only a volume without data gets `file_system`.
-    pub(crate) fn mount(&self, name: &Name, id: &str, file_system: FileSystem) -> Result<PathBuf> {
+    /// Returns the directory for containers.
+    pub(crate) fn mount(&self, name: &Name, id: &str, content: &Content) -> Result<PathBuf> {
         // The wait for other containers counts, because Docker limits the whole call.
         let called_at = Instant::now();
         let was_down = mounts::at(&self.point(name))?.is_none() && !self.answers(name);
-        self.count_mount(name, id, file_system, called_at).map_err(|error| {
+        self.count_mount(name, id, content, called_at).map_err(|error| {
             let is_outage = match error.downcast_ref() {
                 // After a power failure, this machine's own earlier writer has to time out first.
                 Some(Error::Attach(Dial(DialError::Refused(_)))) => was_down,
@@ -104,7 +113,7 @@ impl Mounted {
         &self,
         name: &Name,
         id: &str,
-        file_system: FileSystem,
+        content: &Content,
         called_at: Instant,
     ) -> Result<PathBuf> {
         let _alone = self.busy.lock(name.as_str());
@@ -116,7 +125,7 @@ impl Mounted {
         let mut counts: Counts = json_file::read(&self.file(name))?;
         self.record(name, &counts)?;
         let retry_for = self.settings.retry_for.saturating_sub(called_at.elapsed());
-        let path = self.mount_data(name, file_system, retry_for).inspect_err(|_| {
+        let path = self.mount_data(name, content, retry_for).inspect_err(|_| {
             if counts.is_empty() {
                 self.try_release(name);
             }
@@ -171,17 +180,13 @@ impl Mounted {
         }
     }
 
-    fn mount_data(
-        &self,
-        name: &Name,
-        file_system: FileSystem,
-        retry_for: Duration,
-    ) -> Result<PathBuf> {
+    fn mount_data(&self, name: &Name, content: &Content, retry_for: Duration) -> Result<PathBuf> {
         let (volume, point) = (self.volume(name), self.point(name));
         let mount = |file_system| {
             // With this option, systemd unmounts before it stops the network.
             let flags = vec!["_netdev".to_owned()];
-            let options = MountOptions { file_system, read_only: false, flags, retry_for };
+            let keys = content.keys.clone();
+            let options = MountOptions { file_system, read_only: false, flags, retry_for, keys };
             self.mounter.mount(&volume, &point, &options)
         };
         // The mounter replaces what has failed, but does not see the mounts of containers.
@@ -192,7 +197,7 @@ impl Mounted {
             }
         }
         let present = present.and_then(|mount| mount.kind.parse().ok());
-        match mount(present.unwrap_or(file_system)) {
+        match mount(present.unwrap_or(content.file_system)) {
             // The volumes that `nbdctl` clones or imports have no label that names their content.
             Err(Error::OtherFileSystem { found, .. }) => mount(found)?,
             mounted => mounted?,

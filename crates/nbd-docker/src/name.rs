@@ -1,4 +1,4 @@
-//! The name of a Docker volume.
+//! The name of a Docker volume, or of a key.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,6 +13,14 @@ use crate::limits::NAME_BYTES_MAX;
 pub(crate) struct Name(String);
 
 impl Name {
+    pub(crate) fn of_key(text: &str) -> anyhow::Result<Self> {
+        ensure!(
+            !text.contains(".."),
+            "invalid name {text:?}: it must not contain two dots in a row"
+        );
+        text.parse()
+    }
+
     pub(crate) fn as_str(&self) -> &str {
         &self.0
     }

@@ -6,18 +6,21 @@ use anyhow::{Context as _, Error, Result, ensure};
 use nbd_api::VolumeSettings;
 use nbd_api_client::{SETTING_OPTIONS, set_option};
 use nbd_model::Schedule;
-use nbd_mount::FileSystem;
+use nbd_mount::{FileSystem, HEADER_BYTES};
 use nbd_service::ByteSize;
 
 use crate::limits::SIZE_STEP;
+use crate::name::Name;
 
 /// The control API checks the ranges of the values.
 #[derive(Debug, Default)]
 pub(crate) struct Options {
+    /// Includes the header of an encrypted volume.
     pub(crate) size: Option<u64>,
     pub(crate) file_system: Option<FileSystem>,
     /// The source of a clone, without the project.
     pub(crate) from: Option<String>,
+    pub(crate) key: Option<Name>,
     pub(crate) settings: VolumeSettings,
 }
 
@@ -37,6 +40,9 @@ impl Options {
             "the size is too small: {file_system} needs {}MiB",
             file_system.size_min() >> 20
         );
+        if let (Some(size), Some(_)) = (&mut options.size, &options.key) {
+            *size = size.checked_add(HEADER_BYTES).context("the size is too large")?;
+        }
         Ok(options)
     }
 
@@ -49,6 +55,7 @@ impl Options {
             }
             "fs" => self.file_system = Some(value.parse().map_err(Error::msg)?),
             "from" => self.from = Some(value.to_owned()),
+            "key" => self.key = Some(Name::of_key(value)?),
             "snapshots" => self.set_setting(name, &value.parse::<Schedule>()?.to_string())?,
             _ => self.set_setting(name, value)?,
         }
@@ -58,7 +65,7 @@ impl Options {
     fn set_setting(&mut self, name: &str, value: &str) -> Result<()> {
         let [others @ .., last] = SETTING_OPTIONS;
         let is_known = SETTING_OPTIONS.contains(&name);
-        ensure!(is_known, "the options are size, fs, from, {} and {last}", others.join(", "));
+        ensure!(is_known, "the options are size, fs, from, key, {} and {last}", others.join(", "));
         set_option(&mut self.settings, name, value).map_err(Error::msg)
     }
 }
@@ -93,15 +100,23 @@ mod tests {
     }
 
     #[test]
+    fn the_header_of_an_encrypted_volume_is_added_to_its_size() {
+        assert_eq!(parse("size=16MiB,key=shop").unwrap().size, Some(18 << 20));
+    }
+
+    #[test]
     fn a_mistake_is_refused_with_its_cause() {
         for (line, reason) in [
             ("sise=1GiB", "invalid option \"sise\": the options are size, fs"),
-            ("iop=1", "the options are size, fs, from, snapshots, iops and bandwidth"),
+            ("iop=1", "the options are size, fs, from, key, snapshots, iops and bandwidth"),
             ("size= ", "invalid option \"size\": it has no value"),
             ("size=large", "invalid option \"size\""),
             ("size=18446744073709551615", "too large"),
             ("size=15MiB", "ext4 needs 16MiB"),
             ("size=100MiB,fs=xfs", "xfs needs"),
+            ("key=a/b", "invalid name"),
+            ("key=..", "invalid name"),
+            ("key=a..b", "invalid name"),
             ("fs=ntfs", "use ext4 or xfs"),
             ("iops=-1", "use a whole number"),
             ("bandwidth=fast", "invalid option \"bandwidth\""),

@@ -16,6 +16,7 @@ use tracing::{info, warn};
 
 use crate::catalogue::Catalogue;
 use crate::engine::Engine;
+use crate::key_directory::KeyDirectory;
 use crate::last_list::LastList;
 use crate::limits::{
     API_TIMEOUT, CHECKS_BEFORE_RELEASE, LIST_INTERVAL, OUTAGE_INTERVAL, STOP_TIMEOUT,
@@ -53,6 +54,11 @@ pub struct Args {
     #[arg(long, env = "NBD_DOCKER_DATA_DIR", value_name = "DIR")]
     #[arg(default_value = "/var/lib/cinderblock-docker")]
     data_dir: PathBuf,
+
+    /// The keys of encrypted volumes. The option `key=NAME` means the file NAME/key there.
+    #[arg(long, env = "NBD_DOCKER_KEY_DIR", value_name = "DIR")]
+    #[arg(default_value = "/etc/cinderblock/keys")]
+    key_dir: PathBuf,
 
     /// How long a mount waits for the cluster, or for another writer to lose the volume. Docker
     /// allows 2m for the whole call.
@@ -122,7 +128,7 @@ fn open(args: &Args) -> Result<Plugin, Failure> {
         Settings { project, retry_for: args.retry_for.get(), release_after: args.release_after };
     let mounted = Mounted::open(mounter, run_dir, settings).with_context(|| unusable(run_dir))?;
     let restarts = Restarts::open(Engine(args.engine_socket.clone()), run_dir.join("failed.json"))?;
-    Ok(Plugin { catalogue, mounted, restarts })
+    Ok(Plugin { catalogue, mounted, restarts, keys: KeyDirectory(args.key_dir.clone()) })
 }
 
 async fn refresh_list(plugin: &Arc<Plugin>) {

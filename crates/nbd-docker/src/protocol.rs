@@ -13,19 +13,25 @@ use nbd_api::Volume;
 use nbd_service::workers::run_blocking;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tracing::warn;
 
 use crate::catalogue::{self, Catalogue};
+use crate::key_directory::KeyDirectory;
 use crate::limits::REQUEST_BYTES_MAX;
-use crate::mounted::{Mounted, Outage};
+use crate::mounted::{Content, Mounted, Outage};
 use crate::name::Name;
 use crate::options::Options;
 use crate::restarts::Restarts;
+
+/// The ID of the mount that formats a new encrypted volume.
+const FORMAT_ID: &str = "format";
 
 #[derive(Debug)]
 pub(crate) struct Plugin {
     pub(crate) catalogue: Catalogue,
     pub(crate) mounted: Mounted,
     pub(crate) restarts: Restarts,
+    pub(crate) keys: KeyDirectory,
 }
 
 /// The fields of all calls.
@@ -61,8 +67,29 @@ pub(crate) fn router(plugin: Arc<Plugin>) -> Router {
 impl Plugin {
     fn create(&self, request: Request) -> Result<Value> {
         let options = Options::parse(&request.options.unwrap_or_default())?;
-        self.catalogue.create(&request.name.parse()?, options)?;
+        let name = request.name.parse()?;
+        let keys = options.key.as_ref().map(|key| self.keys.read(key)).transpose()?;
+        let must_format = keys.is_some() && options.from.is_none();
+        if must_format {
+            nbd_mount::require_encryption()?;
+        }
+        let content = Content { file_system: options.file_system.unwrap_or_default(), keys };
+        if self.catalogue.create(&name, options)? && must_format {
+            self.format(&name, &content)?;
+        }
         Ok(json!({}))
+    }
+
+    /// A plugin of an earlier release would format a blank volume in plain text.
+    ///
+    /// The volume stays after a failure, because another machine may already have written to it.
+    fn format(&self, name: &Name, content: &Content) -> Result<()> {
+        let failed = "the volume was created, but not formatted; its first mount tries again";
+        self.mounted.mount(name, FORMAT_ID, content).context(failed)?;
+        if let Err(error) = self.mounted.unmount(name, FORMAT_ID) {
+            warn!(volume = %name, error = format!("{error:#}"), "cannot release yet");
+        }
+        Ok(())
     }
 
     fn remove(&self, request: Request) -> Result<Value> {
@@ -91,7 +118,9 @@ impl Plugin {
     fn mount(&self, request: Request) -> Result<Value> {
         let name = request.name.parse()?;
         let volume = self.catalogue.get(&name)?;
-        let path = self.mounted.mount(&name, &request.id, catalogue::file_system(&volume));
+        let file_system = catalogue::file_system(&volume);
+        let mount = |keys| self.mounted.mount(&name, &request.id, &Content { file_system, keys });
+        let path = self.keys.of(&volume).and_then(mount);
         let path = path.map_err(|error| match error.is::<Outage>() {
             true => anyhow!("{error:#}; {}", self.restarts.promise(&name)),
             false => error,

@@ -47,6 +47,8 @@ pub enum Error {
     NoDevtmpfs,
     #[error("the volume is encrypted, but no key was given")]
     NoKey,
+    #[error("the volume is encrypted: restore it, and use `nbdctl mount --key-file`")]
+    EncryptedImage,
     #[error(
         "no listed key opens the volume: give its key as `key`, or as `previous-1` to replace it"
     )]

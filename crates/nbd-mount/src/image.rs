@@ -20,6 +20,9 @@ pub fn mount(
     path: &Path,
 ) -> Result<(), Error> {
     let disk = choose(device, partition)?;
+    if matches!(format::existing(&disk), Err(Error::NoKey)) {
+        return Err(Error::EncryptedImage);
+    }
     let mut command = Command::new("mount");
     // Whoever wrote the image must get no rights on this machine.
     let mut options = vec!["nosuid", "nodev"];

@@ -84,6 +84,7 @@ impl SnapshotQuery {
             id,
             size: found.size,
             fill: None,
+            is_encrypted: false,
         }))
     }
 

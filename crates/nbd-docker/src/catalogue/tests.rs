@@ -65,7 +65,7 @@ fn creating_an_existing_volume_succeeds() {
         let replies = [Reply::problem(409, kind), Reply::ok(&volume("db"))];
         start(&state, replies).create(&db(), Options::default()).map_err(|it| it.to_string())
     };
-    assert_eq!(create("volume-exists"), Ok(()));
+    assert_eq!(create("volume-exists"), Ok(false));
     assert_eq!(create("limit-reached").unwrap_err(), "limit-reached");
 }
 
@@ -100,4 +100,27 @@ fn a_silent_control_api_is_asked_only_in_the_background() {
     assert!(catalogue.get(&new).is_err() && server.requests().is_empty());
     catalogue.refresh();
     assert_eq!(catalogue.get(&new).unwrap().name, "docker/new");
+}
+
+#[test]
+fn a_key_never_yields_a_plain_volume() {
+    let state = TempDir::new().unwrap();
+    let with_key = || Options { key: "shop".parse().ok(), ..Options::default() };
+    let plain = || Reply::ok(&volume("db"));
+    let existing = start(&state, [Reply::problem(409, "volume-exists"), plain()]);
+    let clone = Options { from: Some("db".to_owned()), ..with_key() };
+    for refused in
+        [existing.create(&db(), with_key()), start(&state, [plain()]).create(&db(), clone)]
+    {
+        assert!(refused.unwrap_err().to_string().contains("is not encrypted"));
+    }
+}
+
+#[test]
+fn a_label_names_no_key_outside_the_directory() {
+    for (label, is_valid) in [("shop", true), ("../shop", false), ("/etc", false), ("", false)] {
+        let mut found = volume("db");
+        found["labels"][ENCRYPTION_LABEL] = json!(label);
+        assert_eq!(key_name(&serde_json::from_value(found).unwrap()).is_ok(), is_valid, "{label}");
+    }
 }

@@ -11,7 +11,7 @@ pub(super) mod point;
 pub(crate) mod umount;
 mod unit;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::thread;
@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::builder::NonEmptyStringValueParser;
-use nbd_api::CreateVolume;
+use nbd_api::{CreateVolume, ENCRYPTION_LABEL};
 use nbd_attach::{STATE_DIRECTORY, Target, WriterId, risks};
 use nbd_copy::volume_ref::{self, Existence, VolumeRef};
 use nbd_copy::{ControlApi, NbdServers, export_name};
-use nbd_mount::{Directories, Error, FileSystem, Outcome, mounts};
+use nbd_mount::{Directories, Error, FileSystem, HEADER_BYTES, KeyError, Keys, Outcome, mounts};
 use nbd_service::{ByteSize, HumanDuration};
 use serde_json::{Value, json};
 
@@ -42,16 +42,20 @@ const PROCESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The value of the encryption label for the volumes that `--key-file` creates.
+const KEY_IN_FILE: &str = "file";
+
 /// Flags of `nbdctl mount`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Needs root. A volume is formatted only if it has no data at all. Repeating the command does no harm.
 If the volume is missing, the exit code is 2. If it has another writer or other content, or the
-directory is in use, the exit code is 3.
+directory is in use, the exit code is 3. A wrong key also gives 3.
 
 Examples:
   sudo nbdctl mount db /srv/db --size 20GiB --at-boot
   sudo nbdctl mount logs /srv/logs --size 1TiB --type xfs --options noatime
+  sudo nbdctl mount shop /srv/shop --size 20GiB --key-file /root/shop.key
   sudo nbdctl mount db@monday /mnt
   sudo nbdctl umount /mnt")]
 pub(crate) struct Args {
@@ -73,6 +77,11 @@ pub(crate) struct Args {
     /// Never write to the volume. Any number of machines can mount it in this way.
     #[arg(long, short)]
     read_only: bool,
+
+    /// Encrypt a blank volume, or open an encrypted one, with the key in this file. A directory
+    /// has the file `key`, and up to 8 keys to replace, from `previous-1` on. Needs cryptsetup.
+    #[arg(long, value_name = "PATH")]
+    key_file: Option<PathBuf>,
 
     /// Also mount it at each boot, as soon as the cluster answers. Needs systemd.
     #[arg(long)]
@@ -96,15 +105,23 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut out = CommandContext::new(api_flags)?.out;
     let directory = args.point.directory()?;
     args.check(&directory)?;
+    // Links stay unresolved, because a new key may come with a new target.
+    let key_file = args.key_file.as_deref().map(std::path::absolute).transpose();
+    let key_file = key_file.context("find the key file")?;
+    let keys = key_file.as_deref().map(Keys::read).transpose()?;
     require_kernel()?;
+    if keys.is_some() {
+        nbd_mount::require_encryption()?;
+    }
     start_manager(&args.state);
     let plan = Plan {
         directory,
         options: args.point.options.clone(),
         state_dir: point::resolve(&args.state.state_dir)?,
+        key_file,
         target: args.target(api_flags)?,
     };
-    let outcome = plan.mount_now(args.file_system, args.retry_for.get())?;
+    let outcome = plan.mount_now(args.file_system, keys.as_ref(), args.retry_for.get())?;
     let unit = args.at_boot.then(|| boot::add(&plan)).transpose().inspect_err(|_| {
         if outcome != Outcome::Unchanged {
             // The first error explains more than a second one.
@@ -139,10 +156,14 @@ impl Args {
                 return Err(Failure::usage("a read-only mount creates no volume: remove --size"));
             }
             let kind = self.file_system.unwrap_or_default();
-            if size.bytes() < kind.size_min() {
-                let least = human::size(kind.size_min());
+            let least = kind.size_min() + if self.key_file.is_some() { HEADER_BYTES } else { 0 };
+            if size.bytes() < least {
+                let least = human::size(least);
                 return Err(Failure::usage(format!("{kind} needs a --size of at least {least}")));
             }
+        }
+        if self.at_boot && self.key_file.as_deref().is_some_and(|it| !is_stored(it, directory)) {
+            return Err(Failure::usage("--at-boot needs a key file on a disk, outside the mount"));
         }
         let present = Directories::new(&self.state.state_dir).volume_at(directory)?;
         let has_device = mounts::has_device(directory)?;
@@ -190,6 +211,10 @@ impl Args {
         // Only the NBD server can identify a snapshot.
         nbd.require(retry_for).await?;
         match volume_ref::find(&api, nbd, tls.as_ref(), &export, timeout).await? {
+            // A blank volume would otherwise be formatted in plain text.
+            Existence::Exists(known) if known.is_encrypted() && self.key_file.is_none() => {
+                Err(Error::NoKey.into())
+            }
             Existence::Exists(known) => {
                 if size.is_some_and(|size| size != known.size()) {
                     let size = human::size(known.size());
@@ -199,7 +224,10 @@ impl Args {
             }
             Existence::Unknown(_) => Ok(None),
             Existence::Missing(_) if size.is_some() => {
-                let volume = CreateVolume { size, ..CreateVolume::named(self.volume.as_str()) };
+                let mut volume = CreateVolume { size, ..CreateVolume::named(self.volume.as_str()) };
+                if self.key_file.is_some() {
+                    volume.labels.insert(ENCRYPTION_LABEL.to_owned(), KEY_IN_FILE.to_owned());
+                }
                 Ok(Some(VolumeRef::create(api, nbd, retry_for, volume, None).await?))
             }
             Existence::Unlisted(why, missing) if size.is_some() => {
@@ -210,6 +238,13 @@ impl Args {
             }
         }
     }
+}
+
+/// Whether a key can be read again at boot, which is not so for a pipe or for `/dev/stdin`.
+fn is_stored(key_file: &Path, directory: &Path) -> bool {
+    (key_file.is_file() || key_file.is_dir())
+        && !["/dev", "/proc"].iter().any(|it| key_file.starts_with(it))
+        && key_file.canonicalize().is_ok_and(|it| !it.starts_with(directory))
 }
 
 /// Loads the kernel's driver. Fails unless this process can then make devices.
@@ -247,6 +282,12 @@ pub(super) fn report(out: &mut Output, text: &str, result: &Value) -> Result<(),
     if out.is_json() { out.print(&format!("{result:#}\n")) } else { out.print_message(text) }
 }
 
+impl From<KeyError> for Failure {
+    fn from(error: KeyError) -> Self {
+        Self::usage(error.to_string())
+    }
+}
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let message = error.to_string();
@@ -263,11 +304,14 @@ impl From<Error> for Failure {
             Error::Program { reason, .. } if reason.contains("target is busy") => {
                 Self::new(CONFLICT, message).hint("`fuser -vm DIR` shows the programs that use it")
             }
-            Error::Program { .. } | Error::File { .. } => Self::new(FAILED, message),
+            Error::Program { .. } | Error::File { .. } | Error::NoCryptsetup | Error::NoDmCrypt => {
+                Self::new(FAILED, message)
+            }
             Error::NoPartitions | Error::UnclearPartition(_) => Self::usage(message),
             Error::Occupied(_) => {
                 Self::new(CONFLICT, message).hint("run `nbdctl umount DIR` first")
             }
+            Error::NoKey => Self::new(CONFLICT, message).hint("`nbdctl mount --key-file` opens it"),
             Error::UnknownData => Self::new(CONFLICT, message)
                 .hint("for partitions and other file systems, use `nbdctl attach`"),
             _ => Self::new(CONFLICT, message),

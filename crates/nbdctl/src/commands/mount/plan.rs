@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nbd_attach::Target;
-use nbd_mount::{Directories, Error, FileSystem, Outcome, Request};
+use nbd_mount::{Directories, Error, FileSystem, Keys, Outcome, Request};
 use nbd_service::stderr;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,8 @@ pub(super) struct Plan {
     pub(super) directory: PathBuf,
     pub(super) options: Vec<String>,
     pub(super) state_dir: PathBuf,
+    /// Each boot reads the keys from there.
+    pub(super) key_file: Option<PathBuf>,
     pub(super) target: Target,
 }
 
@@ -32,14 +34,16 @@ impl Plan {
     pub(super) fn mount_now(
         &self,
         file_system: Option<FileSystem>,
+        keys: Option<&Keys>,
         retry_for: Duration,
     ) -> Result<Outcome, Failure> {
-        self.mount(&Request { file_system, may_format: true, ..self.request() }, retry_for)
+        self.mount(&Request { file_system, may_format: true, ..self.request() }, keys, retry_for)
     }
 
     /// A blank volume has lost its data or was replaced. No service may start on it unnoticed.
     pub(super) fn mount_at_boot(&self) -> Result<Outcome, Failure> {
-        self.mount(&self.request(), Duration::MAX)
+        let keys = self.key_file.as_deref().map(Keys::read).transpose()?;
+        self.mount(&self.request(), keys.as_ref(), Duration::MAX)
     }
 
     pub(super) fn unmount(&self) -> Result<(), Failure> {
@@ -60,11 +64,16 @@ impl Plan {
         Request { target: &self.target, file_system: None, flags: &self.options, may_format: false }
     }
 
-    fn mount(&self, request: &Request<'_>, retry_for: Duration) -> Result<Outcome, Failure> {
+    fn mount(
+        &self,
+        request: &Request<'_>,
+        keys: Option<&Keys>,
+        retry_for: Duration,
+    ) -> Result<Outcome, Failure> {
         let directories = Directories::new(&self.state_dir);
         let (started_at, mut next_report) = (Instant::now(), Duration::ZERO);
-        let outcome = loop {
-            match directories.mount(request, &self.directory) {
+        let (outcome, key_change_error) = loop {
+            match directories.mount_with_keys(request, keys, &self.directory) {
                 Err(error) if may_pass(&error) && started_at.elapsed() < retry_for => {
                     if started_at.elapsed() >= next_report {
                         stderr::print_line(&human::one_line(&format!("waiting: {error}")));
@@ -75,6 +84,9 @@ impl Plan {
                 ended => break ended?,
             }
         };
+        if let Some(error) = key_change_error {
+            warn(&format!("an earlier key may still open the volume: {error}"));
+        }
         if outcome == Outcome::WithoutJournal {
             warn(
                 "the file system was in use, so its last changes may be missing; to see them, \

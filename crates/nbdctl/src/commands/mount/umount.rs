@@ -91,7 +91,7 @@ fn unmount(point: &Path, directories: &Directories) -> Result<(), Failure> {
         && let Some((device, _)) = mount.partition()
     {
         let server = Server::of(device);
-        mount.remove()?;
+        mount.remove_detached()?;
         server.iter().for_each(Server::wait_for_end);
     }
     Ok(())

@@ -26,7 +26,7 @@ pub(super) fn text(plan: &Plan, plan_file: &Path, program: &Path, nodes: &[Strin
     let earlier = parents.map(|it| format!("{}.service", name(it))).chain(nodes.iter().cloned());
     let earlier = earlier.collect::<Vec<_>>().join(" ");
     let paths = [plan.directory.as_path(), program].into_iter().chain(plan.target.tls.as_deref());
-    let paths = paths.map(quoted).collect::<Vec<_>>().join(" ");
+    let paths = paths.chain(plan.key_file.as_deref()).map(quoted).collect::<Vec<_>>().join(" ");
     let [directory, plan_file, program] = [&*plan.directory, plan_file, program].map(quoted);
     format!(
         "\
@@ -96,7 +96,13 @@ mod tests {
             tls: None,
         };
         let path = r#"/srv/50%i "a" $b\"#;
-        let plan = Plan { directory: path.into(), options: vec![], state_dir: "/".into(), target };
+        let plan = Plan {
+            directory: path.into(),
+            options: vec![],
+            state_dir: "/".into(),
+            key_file: Some("/keys/db".into()),
+            target,
+        };
         let nodes = ["nbd-replica@a.service".to_owned()];
         let unit = text(&plan, Path::new("/plan"), Path::new("/bin/true"), &nodes);
         let units = tempfile::tempdir().unwrap();
@@ -112,6 +118,7 @@ mod tests {
         let dump = String::from_utf8_lossy(&output.stdout);
         for line in [
             format!("RequiresMountsFor: {path} ").as_str(),
+            "RequiresMountsFor: /keys/db ",
             "TimeoutStartSec: infinity",
             "After: network-online.target",
             "After: nbd-replica@a.service",
