@@ -53,6 +53,9 @@ pub struct Node {
     /// When a node that is down last answered another node. Absent if this is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_since: Option<Timestamp>,
+    /// Whether the node's data is on dm-crypt. Absent if the node is down, or cannot tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypted: Option<bool>,
 }
 
 /// A request to change a node.

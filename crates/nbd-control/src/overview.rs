@@ -435,6 +435,7 @@ impl Overview {
             shards: self.replicas_on(name, report),
             zone: self.map_node(name).map(|node| node.zone.to_string()),
             down_since: None,
+            encrypted: report.and_then(|reply| reply.disk_encrypted),
             leaving: self.map_node(name).is_some_and(|node| node.is_leaving),
             fill_percent: report.and_then(|reply| {
                 let used = reply.disk_bytes.saturating_sub(reply.writable_bytes);

@@ -30,6 +30,7 @@
 //! - `services`: the gRPC server and the background tasks.
 //! - `readiness`: decides when the node is ready.
 
+pub(crate) mod disk_encryption;
 mod host;
 pub(crate) mod last_resort;
 pub(crate) mod missing_disk;

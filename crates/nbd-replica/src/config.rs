@@ -67,6 +67,12 @@ pub struct Args {
           action = clap::ArgAction::Set)]
     pub wait_for_data: bool,
 
+    /// Start only if the data directory is on dm-crypt. Otherwise the node writes nothing, and
+    /// exits with code 75, so that its supervisor starts it again.
+    #[arg(long, env = "NBD_REQUIRE_ENCRYPTED_DISK", default_value = "false", num_args = 0..=1,
+          default_missing_value = "true", value_name = "true|false", action = clap::ArgAction::Set)]
+    pub require_encrypted_disk: bool,
+
     #[command(flatten)]
     pub tuning: Tuning,
 
@@ -357,6 +363,8 @@ pub struct Config {
     pub(crate) scrubs_at_start: bool,
     /// Replaces the ID of the file system that holds the data directory.
     pub(crate) disk_id: Option<u64>,
+    /// The node has passed the check of `--require-encrypted-disk`.
+    pub(crate) requires_encrypted_disk: bool,
 }
 
 /// A setting that cannot be used.
@@ -455,6 +463,7 @@ impl Config {
             isolation_exit: None,
             scrubs_at_start: false,
             disk_id: None,
+            requires_encrypted_disk: false,
         })
     }
 
@@ -611,6 +620,9 @@ impl fmt::Display for Config {
         writeln!(f, "# cluster\n{}", live.current().to_toml().trim_end())?;
         writeln!(f, "\n# node {node}")?;
         writeln!(f, "data directory       {}", data_dir.display())?;
+        if self.requires_encrypted_disk {
+            writeln!(f, "encrypted disk       required")?;
+        }
         writeln!(f, "shards               {}", shards.join(", "))?;
         if let Some(zone) = &self.zone {
             writeln!(f, "zone                 {zone}")?;

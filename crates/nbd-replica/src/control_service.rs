@@ -63,6 +63,8 @@ pub(crate) struct ControlParts {
     pub(crate) shards: Replicas,
     pub(crate) meter: UsageMeter,
     pub(crate) disk_id: u64,
+    /// As found at the start. `None` if unknown.
+    pub(crate) disk_encrypted: Option<bool>,
     pub(crate) tracer: Tracer,
     /// Provides the status of the node's replicas.
     pub(crate) admin: AdminService,
@@ -634,6 +636,8 @@ impl Control for ControlService {
             facts: Some(parts.diagnostics.facts()),
             disk_bytes,
             disk_id: if parts.meter.capacity.is_some() { 0 } else { parts.disk_id },
+            disk_encrypted: parts.disk_encrypted,
+            requires_encrypted_disk: parts.diagnostics.config.requires_encrypted_disk,
             restart_instance: parts.restart_instance,
             machine_id: *crate::diagnostics::MACHINE_ID,
             disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize).min(free_max),

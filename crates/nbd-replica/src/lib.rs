@@ -47,6 +47,7 @@ mod repair;
 mod tests;
 mod usage;
 
+pub use app::disk_encryption::UnencryptedDisk;
 pub use app::missing_disk::MissingDisk;
 pub use app::{Replica, StartError};
 pub use config::{Args, Config, InvalidConfig, SnapshotsWhenFull, Tuning};

@@ -13,7 +13,9 @@ use nbd_service::{ClusterConfig, Failure, HostPort, Reloader, program, shutdown}
 
 use crate::app::last_resort;
 use crate::map::machine;
-use crate::{Args, Config, InvalidConfig, JoinSettings, MissingDisk, Replica, StartError};
+use crate::{
+    Args, Config, InvalidConfig, JoinSettings, MissingDisk, Replica, StartError, UnencryptedDisk,
+};
 
 /// Parses the command line, serves until shutdown, and returns the exit code.
 pub fn main() -> ExitCode {
@@ -41,8 +43,14 @@ pub fn run(args: Args) -> Result<(), Failure> {
     {
         return program::run(args.log_format, |_| missing.wait());
     }
+    let requires_encrypted_disk = args.require_encrypted_disk;
+    if requires_encrypted_disk && let Some(disk) = UnencryptedDisk::detect(&args.data_dir) {
+        // The disk may be unlocked later in the boot.
+        return Err(Failure::restart(anyhow::Error::new(disk)));
+    }
     let zone = JoinFlags::value("--zone", args.zone.as_deref()).map_err(Failure::usage)?;
     let complete = |config: Config| {
+        let config = Config { requires_encrypted_disk, ..config };
         config.with_zone(zone).with_isolation_exit(args.isolation_exit).map_err(Failure::usage)
     };
     let tls = || args.tls.open().map_err(Failure::usage);

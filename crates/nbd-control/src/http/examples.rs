@@ -259,6 +259,7 @@ fn node() -> Node {
         leaving: false,
         fill_percent: Some(75),
         down_since: None,
+        encrypted: Some(true),
     }
 }
 

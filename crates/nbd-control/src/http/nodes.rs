@@ -276,6 +276,7 @@ fn former_node(node: String) -> Node {
         leaving: false,
         fill_percent: None,
         down_since: None,
+        encrypted: None,
     }
 }
 

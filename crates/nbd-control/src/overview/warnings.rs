@@ -10,6 +10,7 @@ pub(super) mod clocks;
 pub(super) mod configuration;
 mod copies;
 mod disks;
+mod encryption;
 mod histories;
 mod level;
 mod links;
@@ -39,6 +40,7 @@ impl Overview {
         warnings.extend(zones::warnings(self));
         warnings.extend(certificates::warnings(self));
         warnings.extend(access::warnings(self));
+        warnings.extend(encryption::warnings(self));
         warnings.extend(projects::warnings(self));
         warnings.extend(schedules::warnings(self));
         warnings.extend(self.of_records.iter().cloned());

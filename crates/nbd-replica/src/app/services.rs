@@ -472,6 +472,11 @@ impl Services {
             balancers: balancers.clone(),
             restart_instance: map::restart::instance(&self.map()).unwrap_or(0),
             disk_id: config.disk_id.unwrap_or_else(|| disk_id(&config.data_dir)),
+            disk_encrypted: match config.disk_id {
+                // A simulation must not depend on the disks of its host.
+                Some(_) => None,
+                None => super::disk_encryption::is_encrypted(&config.data_dir),
+            },
             diagnostics: parts.diagnostics,
             identity: Arc::clone(&self.identity),
             shards: self.replicas.clone(),

@@ -180,6 +180,7 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
         Column::left("REASON"),
         Column::left("ZONE"),
         Column::right("FILL"),
+        Column::left("ENCRYPTED"),
     ];
     context.list(&requests::nodes(), ListScope::Unpaged, columns, |out, node: &Node| {
         let leads = node.shards.iter().filter(|shard| shard.role == MemberRole::Leader).count();
@@ -199,8 +200,14 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
             optional(node.reason.as_deref()),
             optional(node.zone.as_deref()),
             node.fill_percent.map_or_else(Cell::none, |fill| format!("{fill}%").into()),
+            optional(encrypted(node)),
         ]
     })
+}
+
+fn encrypted(node: &Node) -> Option<&'static str> {
+    let answer = node.encrypted.map_or("unknown", |it| if it { "yes" } else { "no" });
+    (node.state == NodeState::Up).then_some(answer)
 }
 
 fn state(node: &Node) -> Cell {
@@ -230,6 +237,7 @@ fn details(out: &Output, node: &Node) -> String {
         ("Writable", amount(node.writable)),
         ("gRPC", vec![human::visible(&node.grpc).into()]),
         ("Zone", node.zone.iter().map(|zone| human::visible(zone).into()).collect()),
+        ("Encrypted", encrypted(node).map(Cell::from).into_iter().collect()),
     ]);
     let columns = vec![Column::right("SHARD"), Column::right("REPLICA"), Column::left("ROLE")];
     let row = |shard: &nbd_api::NodeShard| {

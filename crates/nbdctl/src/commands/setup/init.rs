@@ -51,6 +51,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     if let Some(known) = known {
         machine.check_certified_as(known)?;
     }
+    machine.check_encryption(&layout)?;
     if known.is_none_or(|known| known.data_dir != machine.data_dir) {
         machine.check_data(None)?;
     }

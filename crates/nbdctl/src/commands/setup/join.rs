@@ -104,6 +104,7 @@ impl Joining {
         let machine = flags.resolve(layout, known, &self.token.addresses)?;
         let is_configured = self.earlier.as_ref().is_some_and(|it| it.stage >= Stage::Configured);
         if !is_configured || self.certified_by_token().is_none() {
+            machine.check_encryption(layout)?;
             // Without a map, only this machine's own first start can have left a node's files.
             let is_checkable = known.is_some() || stored_map(&machine.data_dir).is_some();
             machine.check_data(is_checkable.then_some(&self.cluster_id))?;

@@ -7,12 +7,14 @@ use anyhow::Context as _;
 use nbd_api::enrolment::NewMachine;
 use nbd_log::io::FileDisk;
 use nbd_model::{ClusterMap, NodeName, Zone};
+use nbd_replica::UnencryptedDisk;
 use nbd_service::HostPort;
 use nbd_store::Identity;
 use serde::{Deserialize, Serialize};
 
 use super::address::{self, with_port};
 use super::layout::{self, Layout};
+use super::settings;
 use crate::commands::up::check_ports;
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
@@ -47,6 +49,11 @@ pub(super) struct MachineFlags {
     /// Where the node keeps its data. Default: NAME in /var/lib/cinderblock, or in --dir.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+
+    /// Refuse a data directory that is not on dm-crypt, now and at each start of the node.
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true,
+          default_missing_value = "true")]
+    require_encrypted_disk: Option<bool>,
 
     /// The port of the load balancer, to which clients attach, or IP:PORT. Default: 10809.
     #[arg(long, value_name = "PORT", value_parser = Listener::parse)]
@@ -84,6 +91,9 @@ pub(super) struct Machine {
     further_hosts: Vec<String>,
     pub(super) zone: Option<String>,
     pub(super) data_dir: PathBuf,
+    /// `None` leaves the choice to the operator's variables.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) require_encrypted_disk: Option<bool>,
     /// For NBD, gRPC and HTTP.
     pub(super) node_ports: [u16; 3],
     pub(super) nbd: Listener,
@@ -144,6 +154,8 @@ impl MachineFlags {
         if let Some(data_dir) = &self.data_dir {
             machine.data_dir = layout::plain_path(data_dir)?;
         }
+        machine.require_encrypted_disk =
+            self.require_encrypted_disk.or(machine.require_encrypted_disk);
         let ports = [self.nbd_port, self.grpc_port, self.http_port];
         for (port, flag) in machine.node_ports.iter_mut().zip(ports) {
             *port = flag.unwrap_or(*port);
@@ -169,6 +181,7 @@ impl MachineFlags {
             is_advertised: false,
             further_hosts: Vec::new(),
             zone: None,
+            require_encrypted_disk: None,
             node_ports: [11001, 11002, 11003],
             nbd: Listener::at(10809),
             http: Listener::at(8080),
@@ -274,6 +287,18 @@ impl Machine {
             Failure::with_code(CONFLICT, &error)
                 .hint("stop the program that has the port, or give that flag another port")
         })
+    }
+
+    /// Fails if the node's service would refuse the disk of the data directory.
+    pub(super) fn check_encryption(&self, layout: &Layout) -> Result<(), Failure> {
+        let is_required = match self.require_encrypted_disk {
+            Some(is_required) => is_required,
+            None => settings::requires_encrypted_disk(layout, &self.name)?,
+        };
+        if is_required && let Some(disk) = UnencryptedDisk::detect(&self.data_dir) {
+            return Err(Failure::new(CONFLICT, disk.to_string()));
+        }
+        Ok(())
     }
 
     /// Fails unless the data directory is empty, or belongs to this node of the cluster `id`.

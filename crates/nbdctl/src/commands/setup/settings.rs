@@ -12,6 +12,7 @@ use super::progress::Progress;
 use super::{env_file, files, systemd};
 
 const DATA_DIR: &str = "NBD_DATA_DIR";
+const REQUIRE_ENCRYPTED_DISK: &str = "NBD_REQUIRE_ENCRYPTED_DISK";
 
 /// Writes the variables of the three services. `join.env` is last, because it lets the units start.
 pub(super) fn write_services(
@@ -32,6 +33,7 @@ pub(super) fn write_services(
         tls(&machine.name),
     ];
     node.extend(machine.zone.clone().map(|zone| ("NBD_ZONE", zone)));
+    node.extend(machine.require_encrypted_disk.map(|it| (REQUIRE_ENCRYPTED_DISK, it.to_string())));
     let mut balancer = vec![
         ("NBD_LB_NAME", machine.name.clone()),
         ("NBD_LB_NBD", machine.listen_address(machine.nbd)),
@@ -109,6 +111,13 @@ pub(super) fn variables(layout: &Layout, names: &[&str]) -> Result<Vec<(String, 
 pub(super) fn data_dir(layout: &Layout, node: &str) -> Result<Option<PathBuf>> {
     let found = variables(layout, &[node])?.into_iter().rfind(|(name, _)| name == DATA_DIR);
     Ok(found.map(|(_, path)| path.into()))
+}
+
+/// Whether the variables of `node` ask for an encrypted disk. A mistyped value counts as yes.
+pub(super) fn requires_encrypted_disk(layout: &Layout, node: &str) -> Result<bool> {
+    let variables = variables(layout, &["replica", node])?;
+    let found = variables.iter().rfind(|(name, _)| name == REQUIRE_ENCRYPTED_DISK);
+    Ok(found.is_some_and(|(_, value)| value != "false"))
 }
 
 fn own_first(own: Option<String>, all: &[String]) -> Vec<String> {
