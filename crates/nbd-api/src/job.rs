@@ -32,6 +32,9 @@ pub struct JobSettings {
     /// The most bytes that the job reads from volumes in a second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_rate: Option<u64>,
+    /// Whether each run backs up all its volumes as of one instant. They can be at most 64.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub together: bool,
 }
 
 /// A job and its state.

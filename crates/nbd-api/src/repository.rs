@@ -60,6 +60,9 @@ pub struct Backup {
     pub volume: String,
     /// The time of its content.
     pub taken: Timestamp,
+    /// Backups of several volumes with the same group show one instant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
     /// The size of the volume.
     pub size: u64,
 }

@@ -7,6 +7,7 @@ mod read;
 mod read_back;
 mod section;
 mod start;
+mod together;
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -22,7 +23,8 @@ use self::plan::Plan;
 use self::read::Batch;
 use self::read_back::Share;
 use self::section::Section;
-use self::start::Start;
+use self::start::{Start, Survey};
+pub use self::together::{GroupError, Member, back_up_together};
 use crate::limits::format::{CHUNK_BYTES, VOLUME_BYTES_MAX};
 use crate::limits::{CHECKPOINT_INTERVAL, READS_MAX, UPLOADS_MAX};
 use crate::lock::Lock;
@@ -161,8 +163,12 @@ impl Repository {
 
 impl Context<'_> {
     async fn back_up(self, now: Timestamp) -> Result<BackupReport> {
-        let Start { report, remaining, partials, share, rank, old_snapshots } =
-            Start::find(self, now).await?;
+        let start = Survey::take(self, now).await?.start(self, now).await?;
+        self.run(start).await
+    }
+
+    async fn run(self, start: Start) -> Result<BackupReport> {
+        let Start { report, remaining, partials, share, rank, old_snapshots } = start;
         let mut run = Run {
             context: self,
             snapshot_is_named: report.resumed,

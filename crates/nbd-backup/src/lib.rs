@@ -8,6 +8,7 @@ mod buffer;
 mod catalog;
 mod check;
 mod error;
+mod group;
 mod id;
 mod identity;
 mod key;
@@ -28,10 +29,11 @@ pub mod serve;
 mod source;
 pub mod store;
 
-pub use backup::{BackupOptions, BackupReport, FullReason};
+pub use backup::{BackupOptions, BackupReport, FullReason, GroupError, Member, back_up_together};
 pub use catalog::Catalog;
 pub use check::CheckReport;
 pub use error::{Damage, Error, Result};
+pub use group::Group;
 pub use id::{Id, VolumeId};
 pub use identity::{Home, Homes, LiveVolume, Origin};
 pub use key::Key;
@@ -42,7 +44,7 @@ pub use prune::{PruneOptions, PruneReport};
 pub use reader::{Reader, Region};
 pub use repository::Repository;
 pub use runs::{Census, Deletions};
-pub use source::{ChangedRange, Changes, Snapshot, Source, SourceError};
+pub use source::{ChangedRange, Changes, GroupSource, Snapshot, Source, SourceError};
 
 #[cfg(test)]
 mod testing;

@@ -5,16 +5,20 @@
 //! its lock has therefore been alone, however long its process stood still.
 
 use std::collections::BTreeMap;
+use std::slice;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt as _, TryFutureExt as _};
 use jiff::Timestamp;
 use tokio::time::{sleep, timeout};
 
 use crate::limits::format::LOCK_EXPIRY;
 use crate::limits::{LOCK_PATIENCE, LOCK_RENEWAL, STOP_GRACE};
 use crate::repository::VolumeStore;
-use crate::{Error, Id, Progress, Repository, Result, VolumeId};
+use crate::{Error, GroupError, Id, Progress, Repository, Result, VolumeId};
 
 const RENEWAL: &str = ".alive";
 
@@ -71,11 +75,25 @@ impl Lock {
         progress: &Progress,
         work: impl FnOnce(Timestamp) -> F,
     ) -> Result<T> {
+        let work = |now| work(now).map_err(GroupError::from);
+        Self::hold_all(slice::from_ref(self), progress, work).await.map_err(|failed| failed.error)
+    }
+
+    /// Like [`Self::hold`]. No run waits for a lock, so their order does not matter.
+    pub(crate) async fn hold_all<T, F: Future<Output = Result<T, GroupError>>>(
+        locks: &[Self],
+        progress: &Progress,
+        work: impl FnOnce(Timestamp) -> F,
+    ) -> Result<T, GroupError> {
         let locked = async {
-            let now = self.acquire().await?;
+            let (mut now, mut renewals) = (Timestamp::UNIX_EPOCH, FuturesUnordered::new());
+            for (at, lock) in locks.iter().enumerate() {
+                now = lock.acquire().await.map_err(GroupError::of(at))?;
+                renewals.push(lock.renew_until_lost());
+            }
             tokio::select! {
                 biased;
-                () = self.renew_until_lost() => Err(Error::LockLost),
+                Some(()) = renewals.next() => Err(Error::LockLost.into()),
                 result = work(now) => result,
             }
         };
@@ -85,11 +103,14 @@ impl Lock {
         };
         let result = tokio::select! {
             result = locked => result,
-            () = overdue => Err(Error::Stopped),
+            () = overdue => Err(Error::Stopped.into()),
         };
         // A lock that stays behind expires, and does not undo the work.
-        let renewed = self.renewed.load(Ordering::Relaxed);
-        let _ = timeout(STOP_GRACE, self.name.delete(&self.volume, renewed)).await;
+        let mut removals = Vec::new();
+        for lock in locks {
+            removals.push(lock.name.delete(&lock.volume, lock.renewed.load(Ordering::Relaxed)));
+        }
+        let _ = timeout(STOP_GRACE, join_all(removals)).await;
         result
     }
 

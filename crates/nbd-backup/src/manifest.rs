@@ -18,7 +18,7 @@ use crate::map::Table;
 use crate::piece::{Place, Role};
 use crate::repository::{VolumeStore, read_sealed, seal};
 use crate::retention::kept_by;
-use crate::{Damage, Error, Id, Repository, Result, Snapshot, VolumeId};
+use crate::{Damage, Error, Group, Id, Repository, Result, Snapshot, VolumeId};
 
 const PARTIAL: &str = ".partial";
 
@@ -45,6 +45,9 @@ pub struct Backup {
     pub(crate) read_back: u32,
     /// The copied snapshot, which gives the backup its time and size.
     pub snapshot: Snapshot,
+    /// Set if other volumes were backed up as of the same instant. Earlier releases ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<Group>,
     pub settings: Settings,
     /// The bytes in chunks that are not all zeroes.
     pub data_bytes: u64,
@@ -153,7 +156,7 @@ impl Repository {
             let mut manifests = volume.read_manifests(newest);
             while let Some((name, manifest)) = manifests.next().await {
                 match catch_damage(manifest)? {
-                    Ok(it) if at.is_none_or(|at| it.snapshot.created <= at) => return Ok(Some(it)),
+                    Ok(it) if at.is_none_or(|at| it.time() <= at) => return Ok(Some(it)),
                     Ok(_) => {}
                     Err(damage) => {
                         // Reads that nobody polls must not keep their connections.

@@ -54,6 +54,8 @@ pub struct PruneReport {
     pub kept: usize,
     /// Those of them that stay only because they are being read.
     pub leased: Vec<Backup>,
+    /// Those of them that stay only so that their group remains complete.
+    pub grouped: Vec<Backup>,
     pub deleted_packs: u64,
     /// The size of the deleted packs.
     pub deleted_bytes: u64,
@@ -176,6 +178,21 @@ impl Prune<'_> {
             }
             let spare = options.expired(&kept, |it| !broken.contains_key(&it.id));
             expired.retain(|id| broken.contains_key(id) || spare.contains(id));
+
+            // After a failed run or a single backup, the rules would keep another group in each
+            // volume. So they also apply to the complete groups alone, which all members share.
+            let groups = self.repository.group_states(&kept).await?;
+            let counts = |it: &Backup| {
+                groups.complete.contains(&it.id) && !broken.contains_key(&it.id) && !has_ended(it)
+            };
+            let old = options.expired(&kept, counts);
+            for backup in kept.iter().filter(|it| !marked.contains(&it.id)) {
+                let id = &backup.id;
+                let stays = groups.marked.contains(id) || counts(backup) && !old.contains(id);
+                if stays && expired.remove(id) {
+                    self.report.grouped.push(backup.clone());
+                }
+            }
         }
         expired.extend(kept.iter().filter(|it| has_ended(it)).map(|it| it.id));
         expired.retain(|id| !marked.contains(id) && !options.spare.contains(id));

@@ -98,14 +98,12 @@ impl PruneOptions {
         // The next backup builds on this one, even if a chosen snapshot is newer.
         kept.extend(backups.iter().rfind(|backup| !backup.chosen));
         let mut years = BTreeSet::new();
-        let is_first =
-            |it: &&&Backup| years.insert(Offset::UTC.to_datetime(it.snapshot.created).year());
+        let is_first = |it: &&&Backup| years.insert(Offset::UTC.to_datetime(it.time()).year());
         let firsts = Vec::from_iter(backups.iter().filter(is_first));
         kept.extend(firsts.into_iter().rev().take(self.keep_yearly));
         let kept = BTreeSet::from_iter(kept.into_iter().map(|backup| backup.id));
 
-        let unix_ms =
-            |it: &&Backup| u64::try_from(it.snapshot.created.as_millisecond()).unwrap_or(0);
+        let unix_ms = |it: &&Backup| u64::try_from(it.time().as_millisecond()).unwrap_or(0);
         let expired = match self.keep.filter(|schedule| !schedule.is_none()) {
             Some(schedule) => schedule.expired(backups.to_vec(), unix_ms),
             None => backups.to_vec(),

@@ -42,6 +42,14 @@ pub trait Source: Send + Sync {
     ) -> Result<Vec<u8>, SourceError>;
 }
 
+/// The volumes of [`back_up_together`](crate::back_up_together).
+#[async_trait]
+pub trait GroupSource: Send + Sync {
+    /// Like [`Source::take_snapshot`], for all volumes at one instant. Returns the ID of the group,
+    /// and one snapshot for each member, in their order.
+    async fn take_snapshots(&self, name: &str) -> Result<(String, Vec<Snapshot>), SourceError>;
+}
+
 /// The identity of a snapshot. A rebuilt cluster repeats ids, so all fields must match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {

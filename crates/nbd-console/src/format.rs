@@ -170,6 +170,7 @@ impl Words for JobSettings {
         let mut parts = vec![format!("To {} {when}, keeps {keep}", self.repository)];
         parts
             .extend(self.labels.iter().map(|(key, value)| format!("only {key}={}", value.short())));
+        parts.extend(self.together.then(|| "all volumes at one instant".to_owned()));
         parts.join(", ")
     }
 }

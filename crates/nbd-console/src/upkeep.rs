@@ -195,6 +195,7 @@ impl Upkeep {
                     .option("--keep", get("keep"))
                     .option("--keep-deleted", &values.keep_deleted)
                     .option("--limit-rate", get("limit_rate"))
+                    .flag("--together", values.upkeep.has("together", "true"))
                     .flag("--replace", values.replace);
                 values.label_lines().fold(command, |it, line| it.option("--label", line))
             }

@@ -2,6 +2,7 @@
 //!
 //! - `incremental`: into a repository; `source` gives it the snapshots of a volume, and
 //!   `identity` what tells the volume from its namesakes.
+//! - `together`: the same for several volumes at one instant.
 //! - `job`: the same in single steps, which the control API schedules.
 //! - `directory`: into a directory of raw images.
 
@@ -10,6 +11,7 @@ pub(crate) mod identity;
 mod incremental;
 mod job;
 mod source;
+mod together;
 
 use std::path::Path;
 
@@ -59,7 +61,17 @@ pub fn to_repository<'a>(
     keep: Option<&'a PruneOptions>,
     cluster: &'a ManagedCluster,
 ) -> Call<'a, Outcome<BackupReport>> {
-    cluster.progress.call(incremental::run(selection, repository, keep, cluster))
+    cluster.progress.call(incremental::run(selection, repository, keep, false, cluster))
+}
+
+/// Like [`to_repository`], but all backups show the same instant. One failure ends the call.
+pub fn together_to_repository<'a>(
+    selection: &'a Selection,
+    repository: &'a Repository,
+    keep: Option<&'a PruneOptions>,
+    cluster: &'a ManagedCluster,
+) -> Call<'a, Outcome<BackupReport>> {
+    cluster.progress.call(incremental::run(selection, repository, keep, true, cluster))
 }
 
 /// Writes a raw image of each volume into `dir`, which is new or holds an unfinished backup.

@@ -6,7 +6,7 @@ use nbd_api::{Problem, ProblemType};
 use nbd_api_client::{Error, invalid_fields};
 use nbd_tls::Reason;
 
-use crate::human::one_line;
+use crate::human::{self, one_line};
 
 /// The error of all calls. Its hints name the flags and commands of `nbdctl`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +71,11 @@ impl Failure {
     /// Drops the hints, for a failure that is only quoted.
     pub(super) fn without_notes(self) -> Self {
         Self { notes: Vec::new(), ..self }
+    }
+
+    /// Names the volume whose failure ends a call for several volumes.
+    pub(super) fn of(self, volume: &str) -> Self {
+        Self { message: format!("volume {}: {}", human::name(volume), self.message), ..self }
     }
 
     /// Adds a line that suggests what to do.

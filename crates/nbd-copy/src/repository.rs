@@ -125,6 +125,17 @@ pub fn prune<'a>(
         for backup in &report.deleted {
             progress.info(&format!("{name}: {verb} the backup of {:.0}", backup.snapshot.created));
         }
+        for backup in &report.deleted {
+            let is_forgotten = options.forget_all || options.forget.contains(&backup.id);
+            if let Some(group) = backup.group.as_ref().filter(|_| is_forgotten) {
+                let id = human::name(&group.id);
+                progress.warn(&format!("warning: the group {id} is incomplete without {name}"));
+            }
+        }
+        for backup in &report.grouped {
+            let time = backup.snapshot.created;
+            progress.info(&format!("{name}: the backup of {time:.0} stays with its group"));
+        }
         for backup in &report.leased {
             let time = backup.snapshot.created;
             progress.info(&format!("{name}: the backup of {time:.0} stays while it is being read"));

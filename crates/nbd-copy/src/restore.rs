@@ -1,10 +1,12 @@
 //! Creates the volumes of a backup, and imports their data.
 //!
 //! - `saved`: finds the volumes in a repository or a directory of images.
+//! - `groups`: warns if the chosen backups mix groups.
 //! - `volume`: plans and carries out the restore of one volume.
 //! - `refill`: writes what differs into an existing volume.
 //! - `marked`: restores into a cluster below format level 7.
 
+mod groups;
 mod marked;
 mod refill;
 mod saved;

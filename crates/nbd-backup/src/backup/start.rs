@@ -22,9 +22,26 @@ pub(super) struct Start {
     pub(super) old_snapshots: Vec<Snapshot>,
 }
 
-impl Start {
+/// What a backup can build on. It stays true while the lock is held.
+pub(super) struct Survey {
+    names: Vec<ManifestName>,
+    /// The manifest whose map the backup updates.
+    origin: Option<Backup>,
+    remaining: Remaining,
+    /// Applies if there is no base.
+    reason: FullReason,
+    /// The cluster of the previous backup.
+    cluster: Option<String>,
+    share: Share,
+    old_snapshots: Vec<Snapshot>,
+    found_damage: bool,
+    warnings: Vec<String>,
+}
+
+impl Survey {
+    /// Also deletes the snapshots of killed runs.
     /// `now` is the time of the lock by the store's clock.
-    pub(super) async fn find(context: Context<'_>, now: Timestamp) -> Result<Self> {
+    pub(super) async fn take(context: Context<'_>, now: Timestamp) -> Result<Self> {
         let Context { volume, source, options, .. } = context;
         let own = source.snapshots().await?;
         let existing = [own.clone(), source.other_snapshots().await?].concat();
@@ -70,18 +87,53 @@ impl Start {
         };
         let origin = partial.filter(resumable).or(base).filter(|_| !options.full);
         let remaining = remaining(origin.as_ref(), &existing);
-        let id = Id::random();
-        let interrupted = origin.as_ref().filter(|origin| origin.remaining.is_some());
-        let (snapshot, added_bytes, resumed) = match (interrupted, chosen) {
-            (Some(partial), _) => (partial.snapshot.clone(), partial.added_bytes, true),
-            (None, Some(chosen)) => (chosen.clone(), 0, false),
-            (None, None) => (source.take_snapshot(&format!("backup-{id}")).await?, 0, false),
+        Ok(Self {
+            names,
+            origin,
+            remaining,
+            reason,
+            cluster,
+            share,
+            old_snapshots,
+            found_damage,
+            warnings,
+        })
+    }
+
+    /// The partial manifest that the backup continues.
+    pub(super) fn interrupted(&self) -> Option<&Backup> {
+        self.origin.as_ref().filter(|origin| origin.remaining.is_some())
+    }
+
+    /// Starts with the interrupted, the chosen or a new snapshot.
+    pub(super) async fn start(self, context: Context<'_>, now: Timestamp) -> Result<Start> {
+        let (id, chosen) = (Id::random(), context.options.snapshot.as_ref());
+        let snapshot = match (self.interrupted(), chosen) {
+            (Some(partial), _) => partial.snapshot.clone(),
+            (None, Some(chosen)) => chosen.clone(),
+            (None, None) => context.source.take_snapshot(&format!("backup-{id}")).await?,
         };
-        old_snapshots.retain(|old| *old != snapshot);
+        let complete = Vec::from_iter(self.names.iter().filter(|name| !name.partial));
         let rank = match chosen {
             Some(chosen) => rank(context, &complete, chosen).await?,
             None => None,
         };
+        Ok(Start { rank, ..self.start_from(context, id, snapshot, now) })
+    }
+
+    /// If a backup was interrupted, `snapshot` must be its snapshot.
+    pub(super) fn start_from(
+        self,
+        Context { options, .. }: Context<'_>,
+        id: Id,
+        snapshot: Snapshot,
+        now: Timestamp,
+    ) -> Start {
+        let (added_bytes, resumed) =
+            self.interrupted().map_or((0, false), |it| (it.added_bytes, true));
+        let Self { names, origin, remaining, reason, cluster, share, .. } = self;
+        let (mut old_snapshots, mut warnings) = (self.old_snapshots, self.warnings);
+        old_snapshots.retain(|old| *old != snapshot);
         if let Some(other) = cluster.filter(|cluster| *cluster != snapshot.cluster) {
             warnings.push(format!(
                 "the previous backup came from another cluster, {other:?}; \
@@ -98,7 +150,8 @@ impl Start {
             volume: options.volume.clone(),
             directory_name: options.directory_name().to_owned(),
             identity: options.home.as_ref().map(|home| home.identity.clone()),
-            chosen: chosen.is_some(),
+            chosen: options.snapshot.is_some(),
+            group: None,
             read_back: share.end(),
             snapshot,
             settings: options.settings.clone(),
@@ -115,11 +168,11 @@ impl Start {
             resumed,
             read_bytes: 0,
             uploaded_bytes: 0,
-            found_damage,
+            found_damage: self.found_damage,
             warnings,
         };
         let partials = names.into_iter().filter(|name| name.partial).collect();
-        Ok(Self { report, remaining, partials, share, rank, old_snapshots })
+        Start { report, remaining, partials, share, rank: None, old_snapshots }
     }
 }
 

@@ -55,6 +55,7 @@ pub(super) const JOB: &[Field] = &[
         "Such as 720h. Empty means forever.",
     ),
     field("labels", Lines, "Labels (optional)", "One key=value on each line."),
+    field("together", Check, "Back up all volumes as of one instant", ""),
     field("limit_rate", Optional, "Bytes a second (optional)", "A limit, such as 50MiB."),
     field("replace", Check, "Replace a job of this name", ""),
 ];

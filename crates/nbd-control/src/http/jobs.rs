@@ -38,6 +38,7 @@ pub(super) async fn add(
         keep_deleted_seconds: fields.typed("keep_deleted_seconds", "a whole number of seconds"),
         labels: fields.labels(),
         limit_rate: fields.typed("limit_rate", "a whole number of bytes"),
+        together: fields.typed("together", "true or false").unwrap_or(false),
     };
     fields.finish()?;
     Ok((StatusCode::CREATED, Json(jobs::add(&api, &settings, params.flag("replace")?).await?)))

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -80,6 +81,13 @@ impl Pass {
             Ok(covered) => covered,
             Err(error) => return Outcome { error: Some(detail(&error)), ..Outcome::default() },
         };
+        // A group that lacks the volumes of a silent shard would look complete.
+        if self.job.settings.together
+            && let Err(failure) = check_complete(&missing_shards)
+        {
+            let (failed, error) = (volumes.len() as u64, Some(message(failure)));
+            return Outcome { failed, error, ..Outcome::default() };
+        }
         let queue = Mutex::new(self.plan(&mut volumes));
         let ended = self.back_up(&queue).await;
 
@@ -126,7 +134,12 @@ impl Pass {
         let ready = volumes.iter().filter(|volume| volume.fill.is_none());
         let mut tally = self.tally.lock();
         tally.begin(ready.clone().map(key).collect());
-        let waiting = ready.filter(|volume| !tally.has(key(volume))).cloned().collect();
+        // One volume without a backup needs a new group of all.
+        let repeats = self.job.settings.together && tally.note.tried < tally.note.total;
+        if repeats {
+            tally.note.tried = 0;
+        }
+        let waiting = ready.filter(|volume| repeats || !tally.has(key(volume))).cloned().collect();
         Queue { waiting, ..Queue::default() }
     }
 
@@ -146,11 +159,15 @@ impl Pass {
 
         let (cluster, progress) = source.cluster();
         let begin = JobBackups::begin(&repository, &rules, &cluster);
-        let backups = self.watch(begin, &progress, 0).await?;
-        tokio::join!(self.work(queue, &backups, &source), self.work(queue, &backups, &source));
+        let backups = self.watch(begin, &progress, &[]).await?;
+        if settings.together {
+            self.work_together(queue, &backups, &source).await;
+        } else {
+            tokio::join!(self.work(queue, &backups, &source), self.work(queue, &backups, &source));
+        }
         let has_outage = queue.lock().has_outage;
         if !has_recorded && !has_outage {
-            self.watch(backups.record_deletions(&cluster), &progress, 0).await?;
+            self.watch(backups.record_deletions(&cluster), &progress, &[]).await?;
             self.tally.lock().has_recorded_deletions = true;
         }
         Ok(())
@@ -170,17 +187,48 @@ impl Pass {
         }
     }
 
+    /// Backs up all waiting volumes as one group.
+    async fn work_together(&self, queue: &Mutex<Queue>, backups: &JobBackups<'_>, source: &Source) {
+        let volumes = Vec::from_iter(queue.lock().waiting.drain(..));
+        let permit = self.stop.run_until_cancelled(self.api.jobs.backups.acquire()).await;
+        let Some(_permit) = permit else { return };
+        let mut retries = 0..CONFLICT_RETRIES;
+        let saved = loop {
+            let (cluster, progress) = source.cluster();
+            match self.watch(backups.save_together(&volumes, &cluster), &progress, &volumes).await {
+                Err(it) if is_conflict(&it) && retries.next().is_some() => after_conflict().await,
+                saved => break saved,
+            }
+        };
+        let mut queue = queue.lock();
+        match saved {
+            Ok(outcome) => {
+                for (volume, report) in volumes.iter().zip(outcome.done) {
+                    let (report, pruned) = (Box::new(report), outcome.result.clone());
+                    self.count(volume, Attempt::Saved { report, pruned }, &mut queue);
+                }
+            }
+            Err(failure) if failure.kind() == FailureKind::Cancelled => {}
+            Err(failure) => {
+                queue.has_outage = failure.kind() == FailureKind::Unavailable;
+                queue.error = Some(message(failure));
+                metrics::backup_ended(false);
+            }
+        }
+    }
+
     async fn save(&self, volume: &Volume, backups: &JobBackups<'_>, source: &Source) -> Attempt {
         let mut retries = 0..CONFLICT_RETRIES;
         loop {
             let (cluster, progress) = source.cluster();
-            let attempt = self.watch(backups.save(volume, &cluster), &progress, volume.size).await;
+            let attempt = self
+                .watch(backups.save(volume, &cluster), &progress, slice::from_ref(volume))
+                .await;
             match attempt.unwrap_or_else(Attempt::Failed) {
                 Attempt::Failed(it) if is_conflict(&it) && retries.next().is_some() => {}
                 attempt => return attempt,
             }
-            // Two runs that lock at the same moment both yield.
-            sleep(Duration::from_millis(200 + rand::random::<u64>() % 1000)).await;
+            after_conflict().await;
         }
     }
 
@@ -217,28 +265,30 @@ impl Pass {
         metrics::backup_ended(false);
     }
 
-    /// Runs a step for a volume of `size` bytes. Cancels it if it holds up the other volumes.
+    /// Runs a step for these `volumes`. Cancels it if it holds up the other volumes.
     async fn watch<T>(
         &self,
         mut step: Call<'_, T>,
         progress: &Progress,
-        size: u64,
+        volumes: &[Volume],
     ) -> Result<T, Failure> {
         let reason = tokio::select! {
             biased;
             () = self.stop.cancelled() => None,
             result = &mut step => return result,
-            reason = self.overrun(progress, size) => Some(Failure::new(FailureKind::Other, reason)),
+            reason = self.overrun(progress, volumes) => Some(Failure::new(FailureKind::Other, reason)),
         };
         progress.cancel();
         step.await.map_err(|failure| reason.unwrap_or(failure))
     }
 
     /// Counts the bytes of a step until it has taken too long, and then says why.
-    async fn overrun(&self, progress: &Progress, size: u64) -> String {
-        let read_back = size.min(READ_BACK_BYTES_MAX) / READ_BACK_BYTES_PER_SECOND;
+    async fn overrun(&self, progress: &Progress, volumes: &[Volume]) -> String {
+        let bytes: u64 = volumes.iter().map(|volume| volume.size.min(READ_BACK_BYTES_MAX)).sum();
+        let read_back = bytes / READ_BACK_BYTES_PER_SECOND;
         let patience = STALL_MIN + Duration::from_secs(read_back);
         let turn = period(&self.job.settings).unsigned_abs().max(TURN_MIN);
+        let turn = turn.saturating_mul(u32::try_from(volumes.len().max(1)).unwrap_or(u32::MAX));
         let (started_at, mut advanced_at, mut seen) = (Instant::now(), Instant::now(), (0, 0));
         while advanced_at.elapsed() < patience {
             sleep(WATCH_INTERVAL).await;
@@ -255,6 +305,11 @@ impl Pass {
         }
         format!("no progress for {}", human::time(patience.as_secs()))
     }
+}
+
+/// Two runs that lock at the same moment both yield.
+async fn after_conflict() {
+    sleep(Duration::from_millis(200 + rand::random::<u64>() % 1000)).await;
 }
 
 fn is_conflict(failure: &Failure) -> bool {

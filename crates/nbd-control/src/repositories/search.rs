@@ -250,6 +250,7 @@ fn summaries<'a>(
         directory: repository.directory_of(backup),
         volume: backup.volume.clone(),
         taken: backup.snapshot.created,
+        group: backup.group.as_ref().map(|group| group.id.clone()),
         size: backup.snapshot.size,
         labels: backup.settings.labels.clone(),
     };

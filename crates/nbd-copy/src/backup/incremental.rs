@@ -46,10 +46,10 @@ pub(super) struct Shared<'a> {
 
 /// Backs up one volume after the other.
 pub(super) struct Run<'a> {
-    shared: &'a Shared<'a>,
-    selection: &'a Selection,
-    cluster: &'a ManagedCluster,
-    repository: &'a Repository,
+    pub(super) shared: &'a Shared<'a>,
+    pub(super) selection: &'a Selection,
+    pub(super) cluster: &'a ManagedCluster,
+    pub(super) repository: &'a Repository,
     /// The list of [`Shared`], as it was when the present volume got its directory.
     all: Option<&'a [LiveVolume]>,
     /// One for each volume with a new backup.
@@ -61,6 +61,7 @@ pub(super) async fn run(
     selection: &Selection,
     repository: &Repository,
     keep: Option<&PruneOptions>,
+    together: bool,
     cluster: &ManagedCluster,
 ) -> Result<Outcome<BackupReport>, Failure> {
     let mut failed = FailedVolumes::default();
@@ -73,10 +74,17 @@ pub(super) async fn run(
     }
     let shared = Shared::new(repository, keep, None, cluster).await?;
     let mut run = Run { failed, ..shared.run(selection, cluster) };
-    for selected in volumes {
-        let name = selected.volume.name.clone();
-        let Err(failure) = run.save(selected).await else { continue };
-        cluster.add_failure(&mut run.failed, &name, failure, Some(repository)).await?;
+    if together {
+        // A group that lacks a volume would look complete.
+        check_complete(&missing)?;
+        run.failed.check("--together needs all volumes, so nothing was backed up")?;
+        run.save_together(volumes).await?;
+    } else {
+        for selected in volumes {
+            let name = selected.volume.name.clone();
+            let Err(failure) = run.save(selected).await else { continue };
+            cluster.add_failure(&mut run.failed, &name, failure, Some(repository)).await?;
+        }
     }
     let recorded = run.record_deletions().await;
     let result = run.failed.check("remove the cause, and repeat the command");
@@ -104,7 +112,7 @@ async fn cluster_id(cluster: &ManagedCluster) -> Result<String, Failure> {
 }
 
 /// Adds the way out to the failures that a repeated backup would meet again.
-fn explain(error: Error) -> Failure {
+pub(super) fn explain(error: Error) -> Failure {
     let failure = Failure::from(error.clone());
     match error {
         Error::Store(cause) if cause.kind() == StoreErrorKind::Full => {
@@ -137,6 +145,19 @@ impl<'a> Shared<'a> {
     ) -> Run<'b> {
         let (all, reports, failed) = Default::default();
         Run { shared: self, selection, cluster, repository: self.repository, all, reports, failed }
+    }
+
+    pub(super) fn why_unfit(&self) -> WhyUnfit {
+        // Only labels say that a claim was deleted, and a project can set them.
+        if self.job.is_some() { why_incomplete } else { why_unfit }
+    }
+
+    pub(super) fn source<'b>(
+        &'b self,
+        volume: &'b Volume,
+        cluster: &'b ManagedCluster,
+    ) -> VolumeSource<'b> {
+        VolumeSource::new(cluster, &self.cluster_id, volume, self.repository.id(), self.why_unfit())
     }
 
     /// The rules of the other jobs that cover a volume with these labels.
@@ -178,13 +199,10 @@ impl Run<'_> {
             progress.warn(&format!("{} was deleted", human::name(name)));
             return Ok(());
         };
-        // Only labels say that a claim was deleted, and a project can set them.
-        let why_unfit: WhyUnfit = if shared.job.is_some() { why_incomplete } else { why_unfit };
-        if let Some(why) = why_unfit(&volume) {
+        if let Some(why) = shared.why_unfit()(&volume) {
             return skip(selection, &volume, why, progress);
         }
-        let source =
-            VolumeSource::new(cluster, &shared.cluster_id, &volume, repository.id(), why_unfit);
+        let source = shared.source(&volume, cluster);
         let report = match self.store(&volume, snapshot, &source).await {
             Ok(report) => report,
             Err(failure) => {
@@ -195,6 +213,16 @@ impl Run<'_> {
         self.record(&volume, &report.backup).await;
         let directory = repository.directory_of(&report.backup);
         self.reports.push(report);
+        self.apply_keep(&volume, directory).await
+    }
+
+    pub(super) async fn apply_keep(
+        &mut self,
+        volume: &Volume,
+        directory: VolumeId,
+    ) -> Result<(), Failure> {
+        let Self { shared, cluster, repository, .. } = *self;
+        let (name, progress) = (&volume.name, &cluster.progress);
         if let Some(keep) = shared.keep.filter(|keep| keep.has_rules()) {
             // A run can back up several snapshots of one volume, and reports them all.
             let reported = self.reports.iter().map(|it| &it.backup);
@@ -215,13 +243,13 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Makes a backup of `volume` in its directory, and verifies it on request.
-    async fn store(
+    /// Finds the directory of `volume`, and the options of its backup.
+    pub(super) async fn prepare(
         &mut self,
         volume: &Volume,
         chosen: Option<nbd_api::Snapshot>,
         source: &VolumeSource<'_>,
-    ) -> Result<BackupReport, Failure> {
+    ) -> Result<(VolumeId, BackupOptions), Failure> {
         let (shared, cluster, name) = (self.shared, self.cluster, human::name(&volume.name));
         let snapshot = chosen.map(|chosen| source.introduce(chosen));
         if let Some(snapshot) = &snapshot {
@@ -254,8 +282,7 @@ impl Run<'_> {
             cluster.progress.warn(&format!("warning: {name}: {damage}; its backups start anew"));
         }
         let (directory, settings) = (home.directory, VolumeSettings::from(volume.clone()).into());
-        let is_unreadable = home.unreadable.is_some();
-        let options = &BackupOptions {
+        let options = BackupOptions {
             home: Some(home),
             snapshot,
             read_back: true,
@@ -263,8 +290,18 @@ impl Run<'_> {
             full: cluster.options.restart,
             ..BackupOptions::new(&volume.name, settings)
         };
+        Ok((directory, options))
+    }
+
+    /// Makes a backup of `volume` in its directory, and verifies it on request.
+    async fn store(
+        &mut self,
+        volume: &Volume,
+        chosen: Option<nbd_api::Snapshot>,
+        source: &VolumeSource<'_>,
+    ) -> Result<BackupReport, Failure> {
+        let (directory, ref options) = self.prepare(volume, chosen, source).await?;
         let mut report = self.copy(source, directory, options).await?;
-        report.found_damage |= is_unreadable;
         let again = async |report: &mut BackupReport| {
             let later = self.copy(source, directory, options).await?;
             report.read_bytes += later.read_bytes;
@@ -277,18 +314,29 @@ impl Run<'_> {
             // That was the snapshot of the interrupted run, which may be days old.
             again(&mut report).await?;
         }
-        if cluster.options.verify
-            && let Err(failure) = self.verify(source, &report.backup).await
-        {
-            if failure.kind() != Other || !self.mark_all_damage(&report.backup).await? {
-                return Err(failure);
-            }
-            let damage = failure.without_notes();
-            cluster.progress.warn(&format!("warning: {name}: {damage}; repairing it"));
+        if self.needs_repair(source, &report.backup).await? {
             again(&mut report).await?;
             self.verify(source, &report.backup).await?;
         }
         Ok(report)
+    }
+
+    /// Verifies `backup` on request. Returns whether it has damage that another backup repairs.
+    pub(super) async fn needs_repair(
+        &self,
+        source: &VolumeSource<'_>,
+        backup: &Backup,
+    ) -> Result<bool, Failure> {
+        if !self.cluster.options.verify {
+            return Ok(false);
+        }
+        let Err(failure) = self.verify(source, backup).await else { return Ok(false) };
+        if failure.kind() != Other || !self.mark_all_damage(backup).await? {
+            return Err(failure);
+        }
+        let (name, damage) = (human::name(&backup.volume), failure.without_notes());
+        self.cluster.progress.warn(&format!("warning: {name}: {damage}; repairing it"));
+        Ok(true)
     }
 
     /// All volumes of the cluster, unless a shard does not answer.
@@ -333,7 +381,7 @@ impl Run<'_> {
     }
 
     /// A job has none, because its locks must have the same holder on each machine.
-    fn state_directory(&self) -> Option<&Path> {
+    pub(super) fn state_directory(&self) -> Option<&Path> {
         self.cluster.options.state_directory.as_deref().ok().filter(|_| self.shared.job.is_none())
     }
 
@@ -344,11 +392,24 @@ impl Run<'_> {
         directory: VolumeId,
         options: &BackupOptions,
     ) -> Result<BackupReport, Failure> {
-        let (progress, name) = (&self.cluster.progress, human::name(&options.volume));
         let (counters, started_at) = (nbd_backup::Progress::default(), Instant::now());
         let (repository, _proof) = as_successor(self.repository, directory, self.state_directory());
         let backup = repository.backup(source, options, &counters);
-        let report = follow(progress, &counters, backup).await.map_err(explain)?;
+        let mut report =
+            follow(&self.cluster.progress, &counters, backup).await.map_err(explain)?;
+        self.announce(&mut report, options, started_at);
+        Ok(report)
+    }
+
+    /// Completes the report of a new backup, and shows it.
+    pub(super) fn announce(
+        &self,
+        report: &mut BackupReport,
+        options: &BackupOptions,
+        started_at: Instant,
+    ) {
+        report.found_damage |= options.home.as_ref().is_some_and(|home| home.unreadable.is_some());
+        let (progress, name) = (&self.cluster.progress, human::name(&options.volume));
         for warning in &report.warnings {
             progress.warn(&format!("warning: {name}: {warning}"));
         }
@@ -364,10 +425,13 @@ impl Run<'_> {
             human::amount(report.uploaded_bytes),
             human::time(started_at.elapsed().as_secs())
         ));
-        Ok(report)
     }
 
-    async fn verify(&self, source: &VolumeSource<'_>, backup: &Backup) -> Result<(), Failure> {
+    pub(super) async fn verify(
+        &self,
+        source: &VolumeSource<'_>,
+        backup: &Backup,
+    ) -> Result<(), Failure> {
         let progress = &self.cluster.progress;
         progress.info("verifying");
         let image = Endpoint::Backup(BackupImage::new(self.repository, backup, false));
@@ -388,7 +452,7 @@ impl Run<'_> {
     }
 
     /// Tells the cluster the time of the backup, which is good even if that fails.
-    async fn record(&self, volume: &Volume, backup: &Backup) {
+    pub(super) async fn record(&self, volume: &Volume, backup: &Backup) {
         let (live, time) = (live(volume, self.repository.id()), backup.snapshot.created);
         let mut update = UpdateVolume::default();
         if !backup.chosen || live.last_backup < Some(time) {

@@ -8,7 +8,7 @@ use super::identity::origin;
 use super::incremental::Shared;
 use super::{Selected, Selection};
 use crate::FailureKind::{NotFound, Unavailable};
-use crate::{Call, Failure, ManagedCluster};
+use crate::{Call, Failure, ManagedCluster, Outcome};
 
 /// Which volumes a job covers, and which of their backups stay.
 #[derive(Debug, Clone, Default)]
@@ -91,6 +91,27 @@ impl<'a> JobBackups<'a> {
             }
             run.failed.report(name, &failure, &cluster.progress);
             Ok(Attempt::Failed(failure))
+        })
+    }
+
+    /// Backs up all `volumes` as of one instant, and prunes them. The outcome has a report for each
+    /// volume, in their order, and the result of deleting older backups.
+    pub fn save_together<'b>(
+        &'b self,
+        volumes: &'b [Volume],
+        cluster: &'b ManagedCluster,
+    ) -> Call<'b, Outcome<BackupReport>> {
+        let names = volumes.iter().map(|volume| volume.name.clone()).collect();
+        let selected =
+            volumes.iter().cloned().map(|volume| Selected { volume, snapshot: None }).collect();
+        cluster.progress.call(async move {
+            let selection = Selection { names, labels: Vec::new() };
+            let mut run = self.shared.run(&selection, cluster);
+            let result = match run.save_together(selected).await {
+                Err(failure) if run.reports.is_empty() => return Err(failure),
+                result => result.and_then(|()| run.failed.check("cannot delete old backups")),
+            };
+            Ok(Outcome { done: run.reports, result })
         })
     }
 

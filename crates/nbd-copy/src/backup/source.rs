@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use async_trait::async_trait;
-use nbd_api::{BACKUP_LABEL, RangeKind, Volume};
+use nbd_api::{BACKUP_LABEL, Labels, RangeKind, Volume};
 use nbd_api_client::requests;
 use nbd_backup::{ChangedRange, Changes, Id, Snapshot, Source, SourceError};
 use tokio::sync::Mutex;
@@ -21,7 +21,7 @@ use crate::managed::{ManagedCluster, export_name};
 pub(super) struct VolumeSource<'a> {
     cluster: &'a ManagedCluster,
     cluster_id: &'a str,
-    volume: &'a Volume,
+    pub(super) volume: &'a Volume,
     /// The value of [`BACKUP_LABEL`].
     repository: String,
     why_unfit: WhyUnfit,
@@ -54,6 +54,24 @@ impl<'a> VolumeSource<'a> {
         let endpoint = self.cluster.attach_snapshot(&self.look_up(snapshot)?).await?;
         *attached = Some((snapshot.clone(), endpoint.clone()));
         Ok(endpoint)
+    }
+
+    pub(super) async fn detach(&self, snapshot: &Snapshot) {
+        self.attached.lock().await.take_if(|(it, _)| it == snapshot);
+    }
+
+    /// Checks that the volume can get a snapshot with this name. Returns the snapshot's labels.
+    pub(super) async fn before_snapshot(&self, name: &str) -> Result<Labels, Failure> {
+        export_name(&format!("{}@{name}", self.volume.name))
+            .map_err(|_| refusal("its name is too long for NBD to read a snapshot"))?;
+        self.require_fit().await?;
+        Ok([(BACKUP_LABEL.to_owned(), self.repository.clone())].into())
+    }
+
+    /// Checks that a new snapshot is fit for a backup.
+    pub(super) async fn after_snapshot(&self, snapshot: &Snapshot) -> Result<(), Failure> {
+        self.require_fit().await?;
+        self.require_whole(snapshot).await
     }
 
     /// All snapshots of the volume, which the repository may then use.
@@ -119,17 +137,10 @@ impl Source for VolumeSource<'_> {
     }
 
     async fn take_snapshot(&self, name: &str) -> Result<Snapshot, SourceError> {
-        export_name(&format!("{}@{name}", self.volume.name))
-            .map_err(|_| refusal("its name is too long for NBD to read a snapshot"))?;
-        let labels = [(BACKUP_LABEL.to_owned(), self.repository.clone())].into();
-        self.require_fit().await?;
+        let labels = self.before_snapshot(name).await?;
         let snapshot = self.cluster.take_snapshot(&self.volume.name, name, labels).await?;
         let snapshot = self.introduce(snapshot);
-        let is_usable = async {
-            self.require_fit().await?;
-            self.require_whole(&snapshot).await
-        };
-        if let Err(failure) = is_usable.await {
+        if let Err(failure) = self.after_snapshot(&snapshot).await {
             // The next backup deletes a snapshot that stays.
             let _ = self.delete_snapshot(&snapshot).await;
             return Err(failure.into());
@@ -138,7 +149,7 @@ impl Source for VolumeSource<'_> {
     }
 
     async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), SourceError> {
-        self.attached.lock().await.take_if(|(it, _)| it == snapshot);
+        self.detach(snapshot).await;
         let deleted = self.cluster.release(&self.look_up(snapshot)?, false).await;
         Ok(deleted.map_err(Failure::without_notes)?)
     }

@@ -15,6 +15,7 @@ use nbd_backup::{Backup, Deletions, Leases, Repository};
 use nbd_service::units::parse_age;
 
 use super::Options;
+use super::groups::warn_of_mix;
 use crate::backup::identity::{RESTORED_LABEL, origin, restored_label};
 use crate::backup_choice::{At, warn_of_namesake};
 use crate::backup_image::BackupImage;
@@ -188,6 +189,7 @@ pub(super) async fn selected(
         let note = |failure: Failure, saved: &SavedVolume| failure.note(human::name(&saved.name));
         return Err(volumes.iter().fold(failure, note).hint("name one of them instead"));
     }
+    warn_of_mix(&volumes, progress);
     for saved in &mut volumes {
         let copy_name = options.new_name.as_deref().filter(|name| *name != saved.name);
         saved.prepare(copy_name);

@@ -38,6 +38,7 @@ and warns if it has clients.
 Examples:
   nbdctl backup s3://bucket/prod --label tier=gold --keep 'daily:14 weekly:8'
   nbdctl backup /mnt/repo db --key-file prod.key --limit-rate 50MiB
+  nbdctl backup s3://bucket/prod --label app=shop --together
   nbdctl backup s3://bucket/prod db@monday       # an existing snapshot
   nbdctl backup /mnt/backups/monday              # raw images")]
 pub(crate) struct Args {
@@ -52,6 +53,10 @@ pub(crate) struct Args {
     /// Back up only the volumes with this label. Repeat the option to require several labels.
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", conflicts_with = "names")]
     labels: Vec<Label>,
+
+    /// Back up all these volumes as of one instant. Needs a repository, and at most 64 volumes.
+    #[arg(long)]
+    together: bool,
 
     #[command(flatten)]
     keep: KeepFlags,
@@ -86,7 +91,7 @@ impl Args {
 pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     args.confirm_directory()?;
     args.common.restart |= args.full;
-    let Args { target, names, labels, keep, full, limit_rate, repository, common } = args;
+    let Args { target, names, labels, together, keep, full, limit_rate, repository, common } = args;
     let keep = keep.get();
     let progress = &ProgressDisplay::new(common.quiet);
     let cluster = &common.cluster(api_flags, limit_rate, progress)?;
@@ -101,12 +106,16 @@ pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     };
     copying::run(progress, interrupted, async {
         if !(keep.is_some() || full || repository.means_repository(&target)?) {
+            if together {
+                return Err(Failure::usage("--together needs a repository")
+                    .hint("create one with `nbdctl repo init`, and give its key to --key-file"));
+            }
             let saved = backup::to_directory(selection, &target, cluster).await?;
             return print_json(api_flags, progress, &saved.iter().map(image_entry).collect());
         }
         let repository = &repository.open(&target).await?;
-        let Outcome { done, result } =
-            backup::to_repository(selection, repository, keep.as_ref(), cluster).await?;
+        let save = if together { backup::together_to_repository } else { backup::to_repository };
+        let Outcome { done, result } = save(selection, repository, keep.as_ref(), cluster).await?;
         let count = human::counted(done.len() as u64, "volume");
         progress.info(&format!("backed up {count} to {}", target.display()));
         let printed = print_json(api_flags, progress, &done.iter().map(entry).collect());
@@ -120,13 +129,14 @@ fn image_entry(saved: &SavedVolume) -> Value {
 }
 
 fn entry(report: &BackupReport) -> Value {
-    let Backup { volume, id, snapshot, .. } = &report.backup;
+    let Backup { volume, id, snapshot, group, .. } = &report.backup;
     json!({
         "volume": volume,
         "id": id,
         "time": snapshot.created,
         "size": snapshot.size,
         "snapshot": snapshot.name,
+        "group": group.as_ref().map(|group| &group.id),
         "full": report.full.is_some(),
         "resumed": report.resumed,
         "read_bytes": report.read_bytes,

@@ -78,6 +78,9 @@ struct AddArgs {
     /// Back up only the volumes with this label. Repeat the option to require several labels.
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
     labels: Vec<Label>,
+    /// Back up all volumes of the job as of one instant. They can be at most 64.
+    #[arg(long)]
+    together: bool,
     /// Delete the backups that no rule keeps: last:N, hourly:N, daily:N, weekly:N, monthly:N and
     /// yearly:N. Default: keep all.
     #[arg(long, value_name = "SCHEDULE")]
@@ -112,6 +115,7 @@ impl AddArgs {
             keep_deleted_seconds: self.keep_deleted.map(|time| time.get().as_secs()),
             labels,
             limit_rate: self.limit_rate,
+            together: self.together,
         })
     }
 }
@@ -156,6 +160,7 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
     columns.push(Column::right("VOLUMES"));
     columns
         .extend(["LAST-RUN", "RESULT", "NEXT-RUN", "RUNNER", "LABELS", "KEEP"].map(Column::left));
+    columns.push(Column::left("TOGETHER"));
     context.list_with_warnings(&requests::jobs(), columns, row, |job| job.warnings.clone())
 }
 
@@ -172,6 +177,7 @@ fn row(_: &Output, job: &Job) -> Vec<Cell> {
         optional(job.runner.as_deref()),
         labels::cell(&settings.labels),
         human::visible(settings.keep.as_deref().unwrap_or("all")).into(),
+        Cell::from(if settings.together { "yes" } else { "no" }),
     ]
 }
 

@@ -93,6 +93,7 @@ fn converted(field: &str, text: &str, values: &FormValues) -> Result<Value, Erro
         "labels" => pairs(field, text)?,
         "to" => values.upkeep.recipients().collect(),
         "replace" => values.replace.into(),
+        "together" => (text == "true").into(),
         _ if field.ends_with("seconds") => seconds(field, text)?,
         _ => text.into(),
     })

@@ -48,8 +48,12 @@ pub(super) fn run(command: &Command, api_flags: &ApiFlags) -> Result<(), Failure
         Command::Backups { repo_name, volume: Some(volume) } => context.list(
             &requests::backups(repo_name, volume),
             ListScope::All,
-            columns("ID", "TIME"),
-            |out, it| backup_row(out, &it.id, it.taken, it.size),
+            columns("ID", "TIME").into_iter().chain([Column::left("GROUP")]).collect(),
+            |out, it| {
+                let mut row = backup_row(out, &it.id, it.taken, it.size);
+                row.push(it.group.as_deref().map_or_else(Cell::none, |id| human::name(id).into()));
+                row
+            },
         ),
         Command::Remove { repo_name } => {
             context.client.send(&requests::remove_repository(repo_name))?;

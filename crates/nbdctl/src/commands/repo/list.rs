@@ -15,7 +15,7 @@ use crate::output::{Cell, Column, CommandContext, Output};
 pub(super) const HELP: &str = "\
 TIME is the time of the content. STORED is the space that a backup needs, most of which it shares
 with others. ADDED is the part that it uploaded. IDENTITY stays the same after a rename or a
-restore, and differs for a new volume with an old name.
+restore, and differs for a new volume with an old name. Backups with one GROUP show one instant.
 
 Examples:
   nbdctl repo list                    # the repositories of the cluster; see also `repo backups`
@@ -59,7 +59,7 @@ pub(super) async fn run(
         let left = ["ID", "VOLUME", "TIME"].map(Column::left);
         let right = ["AGE", "SIZE", "STORED", "ADDED"].map(Column::right);
         let rows = backups.map(|backup| row(&out, backup)).collect();
-        let added = ["IDENTITY", "KEPT"].map(Column::left);
+        let added = ["IDENTITY", "KEPT", "GROUP"].map(Column::left);
         progress.clear();
         out.print_rows(left.into_iter().chain(right).chain(added).collect(), rows)?;
     }
@@ -94,6 +94,7 @@ fn row(out: &Output, (volume, backup): (&ListedVolume, &Backup)) -> Vec<Cell> {
         human::amount(backup.added_bytes).into(),
         identity.into(),
         kept.to_owned().into(),
+        backup.group.as_ref().map_or_else(Cell::none, |group| human::name(&group.id).into()),
     ]
 }
 
@@ -108,6 +109,7 @@ fn entry((volume, backup): (&ListedVolume, &Backup)) -> Value {
         "stored_bytes": backup.stored_bytes,
         "added_bytes": backup.added_bytes,
         "identity": identity(volume, backup),
+        "group": backup.group.as_ref().map(|group| &group.id),
         "kept": volume.listing.kept.contains(&backup.id),
     })
 }

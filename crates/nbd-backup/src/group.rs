@@ -1,0 +1,62 @@
+//! Ties together the backups of several volumes that show one instant.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::{Backup, Id, Repository, Result, VolumeId};
+
+/// What each manifest of a group records. The group is complete while all its backups exist.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Group {
+    /// The ID of the cluster's snapshot group.
+    pub id: String,
+    /// The earliest time of the snapshots, which the clocks of different nodes have dated.
+    pub time: Timestamp,
+    /// The ID of the backup in each volume's directory.
+    pub backups: BTreeMap<VolumeId, Id>,
+}
+
+impl Backup {
+    /// The time by which rules and searches choose the backup. It is the same in a whole group.
+    pub(crate) fn time(&self) -> Timestamp {
+        self.group.as_ref().map_or(self.snapshot.created, |group| group.time)
+    }
+}
+
+/// Which backups of one volume belong to which kind of group.
+#[derive(Default)]
+pub(crate) struct GroupStates {
+    pub(crate) complete: BTreeSet<Id>,
+    /// A backup of the group is marked to be kept.
+    pub(crate) marked: BTreeSet<Id>,
+}
+
+impl Repository {
+    /// Lists each directory of the groups once, and reads no manifest.
+    pub(crate) async fn group_states(&self, backups: &[Backup]) -> Result<GroupStates> {
+        let (mut states, mut listings) = (GroupStates::default(), BTreeMap::new());
+        for backup in backups {
+            let Some(group) = &backup.group else { continue };
+            states.complete.insert(backup.id);
+            for (directory, id) in &group.backups {
+                let (existing, marked) = match listings.entry(*directory) {
+                    Entry::Occupied(entry) => entry.into_mut(),
+                    Entry::Vacant(entry) => {
+                        let (names, marked) = self.volume(*directory).list_backups().await?;
+                        let ids = names.iter().filter(|name| !name.partial).map(|name| name.id);
+                        entry.insert((BTreeSet::from_iter(ids), marked))
+                    }
+                };
+                if !existing.contains(id) {
+                    states.complete.remove(&backup.id);
+                } else if marked.contains(id) {
+                    states.marked.insert(backup.id);
+                }
+            }
+        }
+        Ok(states)
+    }
+}
