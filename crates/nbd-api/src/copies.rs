@@ -11,6 +11,9 @@ pub const LAST_BACKUP_LABEL: &str = "cinderblock/last-backup";
 /// On a volume and its standby: the time of the last snapshot that both have (RFC 3339).
 pub const LAST_MIRROR_LABEL: &str = "cinderblock/last-mirror";
 
+/// On a volume with LUKS in it. Each copy of the volume inherits this label.
+pub const ENCRYPTION_LABEL: &str = "cinderblock/encryption";
+
 /// On a standby: its source.
 pub const STANDBY_OF_LABEL: &str = "cinderblock/standby-of";
 

@@ -78,8 +78,8 @@ pub use cluster::{
     Cluster, ClusterHealth, HealthStatus, HealthWarning, ShardHealth, StopBlocker, StopCheck,
 };
 pub use copies::{
-    BACKUP_LABEL, CopyAges, CopyKind, DELETED_LABEL, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL,
-    LastCopy, MIRROR_LABEL, STANDBY_OF_LABEL,
+    BACKUP_LABEL, CopyAges, CopyKind, DELETED_LABEL, ENCRYPTION_LABEL, LAST_BACKUP_LABEL,
+    LAST_MIRROR_LABEL, LastCopy, MIRROR_LABEL, STANDBY_OF_LABEL,
 };
 pub use fill::{BeginFill, EndFill, Fill, FillKind};
 pub use history::{Event, Events, History, HistoryPoint, HistoryRange};

@@ -4,6 +4,7 @@ mod backups;
 mod costs;
 mod damage;
 mod format;
+mod groups;
 mod identity;
 mod locks;
 mod model;

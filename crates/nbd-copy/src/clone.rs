@@ -10,7 +10,8 @@ use std::time::Instant;
 
 use nbd_api::command::Command;
 use nbd_api::{
-    BeginFill, CreateVolume, FillKind, Labels, Snapshot, UpdateVolume, Volume, VolumeSettings,
+    BeginFill, CreateVolume, ENCRYPTION_LABEL, FillKind, Labels, Snapshot, UpdateVolume, Volume,
+    VolumeSettings,
 };
 use nbd_api_client::{Reply, requests};
 use nbd_model::LimitsChange;
@@ -20,7 +21,7 @@ use super::difference::{Comparison, Ranges};
 use super::endpoint::Endpoint;
 use super::engine::{self, CopyState};
 use super::failure::Failure;
-use super::failure::FailureKind::{Conflict, NotFound};
+use super::failure::FailureKind::{Conflict, Invalid, NotFound};
 use super::fill::{self, Rival};
 use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
 use super::progress::Call;
@@ -51,7 +52,28 @@ pub fn run<'a>(
     request: &'a CreateVolume,
     cluster: &'a ManagedCluster,
 ) -> Call<'a, Reply<Volume>> {
-    cluster.progress.call(async move { CopiedClone { cluster, source, request }.run().await })
+    cluster.progress.call(async move {
+        let mut request = request.clone();
+        if let Some(value) = encryption_of(source, cluster).await? {
+            request.labels.entry(ENCRYPTION_LABEL.to_owned()).or_insert(value);
+        }
+        CopiedClone { cluster, source, request: &request }.run().await
+    })
+}
+
+/// The only label that a copy inherits, because it describes the content.
+async fn encryption_of(source: &str, cluster: &ManagedCluster) -> Result<Option<String>, Failure> {
+    // The name of an old volume can contain `@`, and comes first.
+    let of_snapshot = source.rsplit_once('@').map(|(volume, _)| volume);
+    for name in [Some(source), of_snapshot] {
+        let Some(name) = name.filter(|name| !name.is_empty()) else { continue };
+        match cluster.ask(requests::volume(name)).await {
+            Ok(mut volume) => return Ok(volume.labels.remove(ENCRYPTION_LABEL)),
+            Err(failure) if matches!(failure.kind(), NotFound | Invalid) => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(None)
 }
 
 fn is_unfinished(volume: &Volume) -> bool {

@@ -141,6 +141,7 @@ pub(super) async fn backups(
         id: it.id.to_string(),
         volume: it.volume,
         taken: it.taken,
+        group: it.group,
         size: it.size,
     };
     Ok(Json(page(found, |last| cursor(&(last.taken, last.id)), view)))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use nbd_api::job::{Job, JobSettings};
 use nbd_api::{Operation, Volume};
-use nbd_model::limits::CUT_VOLUMES_MAX;
+use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
 use nbd_rpc::v1::Event;
 
 use super::record::{Jobs, RunState, StoredJob, check};
@@ -22,8 +22,8 @@ pub(crate) async fn add(
     check(settings)?;
     let JobSettings { name, repository, labels, .. } = settings;
     let count = volumes::count(api, labels).await;
-    if settings.together && count > Some(CUT_VOLUMES_MAX as u64) {
-        let detail = format!("a group has at most {CUT_VOLUMES_MAX} volumes: select fewer");
+    if settings.together && count > Some(SNAPSHOT_VOLUMES_MAX as u64) {
+        let detail = format!("a group has at most {SNAPSHOT_VOLUMES_MAX} volumes: select fewer");
         return Err(ErrorResponse::invalid("/labels", detail));
     }
     let added = api.change_stored(|jobs: &mut Jobs| {

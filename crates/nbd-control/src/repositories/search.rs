@@ -65,6 +65,8 @@ pub(crate) struct Summary {
     pub(crate) directory: VolumeId,
     pub(crate) volume: String,
     pub(crate) taken: Timestamp,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) group: Option<String>,
     pub(crate) size: u64,
     /// Only the search itself needs them, and they might not fit into a note.
     #[serde(skip)]
@@ -270,6 +272,7 @@ mod tests {
             directory: id.parse().unwrap(),
             volume: names[usize::from(number)].to_owned(),
             taken: Timestamp::from_second(number.into()).unwrap(),
+            group: None,
             size: number.into(),
             labels: Labels::new(),
         }

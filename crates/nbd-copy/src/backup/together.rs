@@ -9,7 +9,7 @@ use nbd_backup::{
     BackupOptions, BackupReport, GroupError, GroupSource, Member, Snapshot, SourceError, VolumeId,
     back_up_together,
 };
-use nbd_model::limits::CUT_VOLUMES_MAX;
+use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
 
 use super::identity::origin;
 use super::incremental::{Run, explain};
@@ -52,9 +52,9 @@ impl Run<'_> {
                     .map_err(|failure| failure.of(&volume.name))?,
                 None => found.push(volume),
             }
-            if found.len() > CUT_VOLUMES_MAX {
+            if found.len() > SNAPSHOT_VOLUMES_MAX {
                 return Err(Failure::invalid(format!(
-                    "a group has at most {CUT_VOLUMES_MAX} volumes: select fewer with a label"
+                    "a group has at most {SNAPSHOT_VOLUMES_MAX} volumes: select fewer with a label"
                 )));
             }
         }

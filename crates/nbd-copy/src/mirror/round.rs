@@ -6,7 +6,8 @@
 use std::sync::atomic::Ordering;
 
 use nbd_api::{
-    BeginFill, FillKind, LAST_MIRROR_LABEL, Labels, STANDBY_OF_LABEL, Snapshot, Timestamp, Volume,
+    BeginFill, ENCRYPTION_LABEL, FillKind, LAST_MIRROR_LABEL, Labels, STANDBY_OF_LABEL, Snapshot,
+    Timestamp, Volume,
 };
 use nbd_model::snapshot::KEEP_LABEL;
 
@@ -194,11 +195,21 @@ impl Round<'_> {
         if source_of(&Volume { fill: None, ..volume.clone() }) != Some(identity) {
             labels.push((STANDBY_OF_LABEL, Some(&standby_of)));
         }
+        // A driver needs this label after a promotion, so it arrives before the data.
+        if let Some(value) = self.encryption()
+            && !volume.labels.contains_key(ENCRYPTION_LABEL)
+        {
+            labels.push((ENCRYPTION_LABEL, Some(value)));
+        }
         if !labels.is_empty() {
             standby.label(&labels).await?;
         }
         self.mirror.may_overwrite.store(false, Ordering::Relaxed);
         Ok(has_fill)
+    }
+
+    fn encryption(&self) -> Option<&str> {
+        self.pair.source.volume.labels.get(ENCRYPTION_LABEL).map(String::as_str)
     }
 
     /// Records that the standby equals `original`, and returns the time of the content.
@@ -220,7 +231,11 @@ impl Round<'_> {
             self.record(&volume, Some(&copy)).await?;
         }
         let text = time.to_string();
-        let labels = [(ROUND_LABEL, None), (LAST_MIRROR_LABEL, Some(text.as_str()))];
+        let labels = [
+            (ROUND_LABEL, None),
+            (LAST_MIRROR_LABEL, Some(text.as_str())),
+            (ENCRYPTION_LABEL, self.encryption()),
+        ];
         self.pair.standby.label(&labels).await?;
         Ok(time)
     }

@@ -6,3 +6,4 @@ mod long;
 mod outages;
 mod projects;
 mod support;
+mod together;

@@ -347,3 +347,19 @@ fn the_settings_of_the_source_never_apply_to_the_standby() {
         assert!(exits(&mut mirror, 64).1.contains(&format!("lacks `{key}`")), "{key}");
     }
 }
+
+#[test]
+fn a_standby_follows_only_the_label_of_encryption() {
+    let (a, b) = mirrored();
+    for (change, expected) in [
+        ("--label cinderblock/encryption=shop --label team=a", json!("shop")),
+        ("--unlabel cinderblock/encryption", json!(null)),
+        ("--label cinderblock/encryption=lab", json!("lab")),
+    ] {
+        exits(&mut a.command(&format!("volume set db {change}")), 0);
+        a.round(&b, &[]);
+        assert_eq!(b.labels()["cinderblock/encryption"], expected);
+    }
+    b.promote();
+    assert!(b.labels()["cinderblock/encryption"] == "lab" && b.labels()["team"].is_null());
+}

@@ -70,8 +70,8 @@ pub(super) async fn of_volume(
         ends.extend(found.backups.last().filter(|_| found.has_more).map(key));
         for summary in found.backups {
             let position = key(&summary);
-            let Summary { id, volume, taken, size, .. } = summary;
-            let backup = Backup { id: id.to_string(), volume, taken, size };
+            let Summary { id, volume, taken, group, size, .. } = summary;
+            let backup = Backup { id: id.to_string(), volume, taken, group, size };
             rows.insert(position, (repository.clone(), backup));
         }
     }

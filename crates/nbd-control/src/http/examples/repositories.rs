@@ -39,7 +39,7 @@ pub(super) fn examples() -> [Example; 6] {
         reason: None,
     };
     let volume = BackedUpVolume { volume: "db".into(), last_backup: taken, size };
-    let backup = Backup { id: ID.into(), volume: "db".into(), taken, size };
+    let backup = Backup { id: ID.into(), volume: "db".into(), taken, group: None, size };
     let named = |operation| example(operation).with("name", "offsite");
     [
         example("addRepository").sends(&add).gets(&repository),

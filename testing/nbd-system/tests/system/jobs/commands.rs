@@ -144,3 +144,25 @@ fn up_keeps_its_jobs_and_runs_them_with_and_without_tls() {
     shell.run("job run nightly --wait");
     shell.with("NBDCTL_TLS", "data/tls/alice").assert_restores("second", "secured");
 }
+
+#[test]
+fn copies_and_restores_keep_the_label_of_encryption() {
+    let (_site, shell) = Site::start();
+    shell.add_repository("repo");
+    for line in [
+        "volume create db --size 1MiB -l cinderblock/encryption=shop",
+        "snapshot create db monday",
+        "backup repo --key-file key",
+        "backup images",
+        "volume clone db a --copy",
+        "volume clone db@monday b --copy",
+        "restore images db --as c",
+        "volume restore db --repo offsite --as d --wait",
+        "volume create e --size 1MiB",
+        "restore repo db --key-file key --as e --overwrite",
+    ] {
+        shell.run(line);
+    }
+    let labelled = shell.column("volume list -l cinderblock/encryption=shop", "name");
+    assert_eq!(labelled, ["a", "b", "c", "d", "db", "e"]);
+}

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::process::Command;
 
-use nbd_testkit::nbdctl;
+use nbd_testkit::{binary, free_port, nbdctl, without_settings};
 
 use super::support::{Machine, Member as _};
 use crate::up::support::fails;
@@ -71,4 +71,23 @@ mod long {
         a.start();
         b.start_with(&["join", &token]);
     }
+}
+
+#[test]
+fn a_node_that_requires_encryption_leaves_no_file_on_another_disk() {
+    // The usual temporary directory may be on dm-crypt.
+    let plain = tempfile::tempdir_in("/dev/shm").unwrap();
+    let (root, flag) = (tempfile::tempdir().unwrap(), "--require-encrypted-disk");
+    let a = Machine::init(root.path(), "a");
+    let (b, token) = (Machine::new(plain.path(), "b"), a.invite(&["machine"]));
+    refuses(b.command(&["init", "prod"]).arg(flag), 3, "unlock and mount");
+    refuses(b.command(&["join", &token]).arg(flag), 3, "unlock and mount");
+
+    let contact = TcpListener::bind(("127.0.0.1", free_port())).unwrap();
+    let mut node = without_settings(binary("nbd-replica"));
+    node.arg(format!("--join={}", contact.local_addr().unwrap()));
+    refuses(node.args([flag, "--data-dir"]).arg(&b.dir), 75, "unlock and mount");
+    contact.set_nonblocking(true).unwrap();
+    assert!(contact.accept().is_err());
+    assert_eq!(fs::read_dir(plain.path()).unwrap().count(), 0);
 }
