@@ -276,7 +276,9 @@ impl Pass {
             biased;
             () = self.stop.cancelled() => None,
             result = &mut step => return result,
-            reason = self.overrun(progress, volumes) => Some(Failure::new(FailureKind::Other, reason)),
+            reason = self.overrun(progress, volumes) => {
+                Some(Failure::new(FailureKind::Other, reason))
+            }
         };
         progress.cancel();
         step.await.map_err(|failure| reason.unwrap_or(failure))

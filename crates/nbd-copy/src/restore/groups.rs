@@ -28,14 +28,16 @@ pub(super) fn warn_of_mix(volumes: &[SavedVolume], progress: &Progress) {
         if !others.is_empty() {
             progress.warn(&format!(
                 "warning: this restore mixes groups: {name} is from the group {id} of {time:.3}, \
-                 unlike {}; find a complete group with `nbdctl repo list`, and give its time to --at",
+                 unlike {}; find a complete group with `nbdctl repo list`, and give its time \
+                 to --at",
                 others.join(", ")
             ));
         }
         if absent > 0 {
             let absent = human::counted(absent, "volume");
             progress.warn(&format!(
-                "note: {name} is from the group {id} of {time:.3}; this restore lacks {absent} of it"
+                "note: {name} is from the group {id} of {time:.3}; this restore lacks \
+                 {absent} of it"
             ));
         }
     }
