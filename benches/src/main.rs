@@ -12,7 +12,7 @@
 //! snapshots, clones and rollback. [`restart`] compares the replay of a log with the raw disk.
 //! [`shares`] checks the bounds of limits and fair shares, and [`backup`] those of backups.
 //! [`growth`] measures a join and a repair, and [`scale`] what more nodes gain.
-//! [`pgbench`] runs a database through a real kernel.
+//! [`pgbench`] runs a database through a real kernel, and [`encryption`] encrypted claims.
 //! [`migration`] checks the bounds of a live migration.
 
 mod backup;
@@ -23,10 +23,12 @@ mod compare;
 mod console;
 mod control;
 mod counters;
+mod encryption;
 mod failover;
 mod fio;
 mod first_build;
 mod growth;
+mod guest;
 mod idle;
 mod memory;
 mod migration;
@@ -85,6 +87,8 @@ struct Paths {
 enum Measurement {
     /// PostgreSQL on ext4 in a Linux guest, against qemu-nbd.
     Pgbench(pgbench::Args),
+    /// Encrypted claims in a Linux guest, against their bounds.
+    Encryption(encryption::Args),
     /// Client stalls when the leader fails.
     Failover(failover::Args),
     /// Time that a killed replica needs to replay a full log.
@@ -135,6 +139,7 @@ fn main() -> Result<()> {
     match measurement {
         None => compare::run(&compare, &paths),
         Some(Measurement::Pgbench(args)) => pgbench::run(&args, &paths),
+        Some(Measurement::Encryption(args)) => encryption::run(&args, &paths),
         Some(Measurement::Failover(args)) => failover::run(&args, &paths),
         Some(Measurement::Restart(args)) => restart::run(&args, &paths),
         Some(Measurement::Idle(args)) => idle::run(&args, &paths),

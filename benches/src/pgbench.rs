@@ -3,9 +3,7 @@
 //! Each run boots the guest of `testing/kernel-nbd`. Its kernel attaches the volume, and `pgbench`
 //! runs on a new ext4 file system. A run counts only if the database then survives a crash.
 
-use std::process::Command;
-
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use clap::value_parser;
 
 use crate::fio::Target;
@@ -13,9 +11,7 @@ use crate::rounds::order;
 use crate::server::EXPORT;
 use crate::spread::Spread;
 use crate::system::{Attachment, Client, System};
-use crate::{Paths, table};
-
-const GUEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../testing/kernel-nbd/kernel-nbd");
+use crate::{Paths, guest, table};
 
 /// Seconds that a guest may take beside its measured run.
 const PREPARATION_MAX: u64 = 900;
@@ -63,30 +59,14 @@ fn run_guest(args: &Args, system: &System) -> Result<f64> {
     let port = uri.rsplit([':', '/']).nth(1).with_context(|| format!("{uri} has no port"))?;
     let Args { seconds, clients, .. } = *args;
     let settings = [("PG_SECONDS", seconds), ("PG_CLIENTS", clients), ("PG_SCALE", clients)];
-    let output = Command::new("python3")
-        .args([GUEST, "run", "seedbench", "--port", port, "--export", EXPORT, "--set=PG_ONLY=1"])
-        .arg(format!("--timeout={}", u64::from(seconds) + PREPARATION_MAX))
-        .args(settings.map(|(name, value)| format!("--set={name}={value}")))
-        .output()
-        .context("run python3 (package python3)")?;
-    let [text, errors] = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it));
-    ensure!(output.status.success(), "the guest ended with {}:\n{text}{errors}", output.status);
-    timed_rate(&text).with_context(|| format!("the guest reported no rate:\n{text}"))
-}
-
-fn timed_rate(output: &str) -> Option<f64> {
-    let (_, rest) = output.split_once("@@RESULT pgbench_timed_tps ")?;
-    rest.lines().next()?.trim().parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_rate_is_that_of_the_timed_run() {
-        let output = "@@RESULT pgbench_tps 1.5\r\n@@RESULT pgbench_timed_tps 250.5\r\nok\r\n";
-        assert_eq!(timed_rate(output), Some(250.5));
-        assert_eq!(timed_rate("@@RESULT pgbench_timed_tps \n7\n"), None);
-    }
+    let mut flags = vec![
+        format!("--port={port}"),
+        format!("--export={EXPORT}"),
+        format!("--timeout={}", u64::from(seconds) + PREPARATION_MAX),
+        "--set=PG_ONLY=1".to_owned(),
+    ];
+    flags.extend(settings.map(|(name, value)| format!("--set={name}={value}")));
+    let output = guest::run("seedbench", &flags)?;
+    let rate = guest::results(&output, "pgbench_timed_tps").pop();
+    rate.with_context(|| format!("the guest reported no rate:\n{output}"))
 }

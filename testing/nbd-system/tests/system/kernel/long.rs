@@ -5,16 +5,18 @@
 mod csi;
 mod devices;
 mod docker;
+mod encryption;
 mod enrolled;
+mod groups;
 mod mounts;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use std::{fs, thread};
+use std::{env, fs, thread};
 
 use nbd_testkit::nbd_ca::{BALANCER, Mode, Policy};
-use nbd_testkit::{Cluster, ServerProcess, TestCa, tools};
+use nbd_testkit::{Cluster, ServerProcess, TestCa, checkout, tools};
 
 const VOLUME: &str = "kernel";
 
@@ -40,6 +42,17 @@ fn rig() -> Option<&'static Path> {
     }
     assert!(output.status.success(), "{errors}");
     Some(program)
+}
+
+/// A file of `scenarios/`, or of the directory in `CINDERBLOCK_SCENARIOS`.
+fn scenario_file(name: &str) -> PathBuf {
+    let own = checkout().join(file!()).with_file_name("scenarios");
+    env::var_os("CINDERBLOCK_SCENARIOS").map_or(own, PathBuf::from).join(name)
+}
+
+/// Joins scripts. They are read at run time, so an edited script needs no build.
+fn scripts(names: &[&str]) -> String {
+    names.iter().map(|name| fs::read_to_string(scenario_file(name)).unwrap()).collect()
 }
 
 /// Runs a scenario, and returns the guest's output. Calls `on_mark` with the name of each mark, at

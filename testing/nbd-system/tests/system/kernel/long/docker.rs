@@ -4,17 +4,25 @@ use std::fs;
 
 use nbd_testkit::{Cluster, binary};
 
-use crate::kernel::long::{rig, run_guest};
+use crate::kernel::long::{rig, run_guest, scripts};
 
 #[test]
 fn data_outlasts_its_container_the_plugin_and_a_replica() {
+    run(&["common.sh", "docker-calls.sh", "docker.sh"]);
+}
+
+#[test]
+fn encrypted_data_outlasts_them_too_and_needs_its_key() {
+    run(&["common.sh", "luks.sh", "docker-calls.sh", "docker.sh", "docker-keys.sh"]);
+}
+
+fn run(names: &[&str]) {
     let Some(rig) = rig() else { return };
     let mut cluster = Cluster::builder().replicas(3).start();
     let (mut balancers, mut control) =
         ([cluster.balancer(), cluster.balancer()], cluster.control());
     let script = cluster.directory().join("scenario");
-    let parts = [include_str!("../scenarios/common.sh"), include_str!("../scenarios/docker.sh")];
-    fs::write(&script, parts.concat()).unwrap();
+    fs::write(&script, scripts(names)).unwrap();
     let flags = [
         "--packages=docker.io".to_owned(),
         "--mem=1536".to_owned(),

@@ -4,7 +4,7 @@ use std::fs;
 
 use nbd_testkit::binary;
 
-use crate::kernel::long::{rig, run_guest};
+use crate::kernel::long::{rig, run_guest, scenario_file, scripts};
 use crate::setup::support::{Machine, Member as _};
 
 #[test]
@@ -15,10 +15,8 @@ fn a_device_learns_new_machines_and_outlasts_the_first() {
     let mut a = Machine::init(root, "a");
     let [mut b, mut c] = ["b", "c"].map(|name| Machine::new(root, name));
     a.run(&["volume", "create", "vol1", "--size=128MiB"]);
-    let (script, forwarder) = (root.join("scenario"), root.join("forward.py"));
-    let parts = [include_str!("../scenarios/common.sh"), include_str!("../scenarios/enrolled.sh")];
-    fs::write(&script, parts.concat()).unwrap();
-    fs::write(&forwarder, include_str!("../scenarios/forward.py")).unwrap();
+    let (script, forwarder) = (root.join("scenario"), scenario_file("forward.py"));
+    fs::write(&script, scripts(&["common.sh", "enrolled.sh"])).unwrap();
     let mut flags = vec![
         "--mem=1536".to_owned(),
         format!("--file={}:nbdctl", binary("nbdctl").display()),

@@ -4,14 +4,14 @@ use std::fs;
 
 use nbd_testkit::{Cluster, binary};
 
-use crate::kernel::long::{rig, run_guest};
+use crate::kernel::long::{rig, run_guest, scripts};
 
-fn run(scenario: &str, more_flags: &[&str]) {
+fn run(names: &[&str], more_flags: &[&str]) {
     let Some(rig) = rig() else { return };
     let cluster = Cluster::builder().start();
     let (mut balancer, control) = (cluster.balancer(), cluster.control());
     let script = cluster.directory().join("scenario");
-    fs::write(&script, [include_str!("../scenarios/common.sh"), scenario].concat()).unwrap();
+    fs::write(&script, scripts(&[&["common.sh"], names].concat())).unwrap();
     let mut flags = vec![
         "--mem=1536".to_owned(),
         format!("--file={}:nbdctl", binary("nbdctl").display()),
@@ -30,15 +30,20 @@ fn run(scenario: &str, more_flags: &[&str]) {
 
 #[test]
 fn a_mount_formats_no_data_and_leaves_no_device() {
-    run(include_str!("../scenarios/mount.sh"), &[]);
+    run(&["mount.sh"], &[]);
+}
+
+#[test]
+fn an_encrypted_mount_needs_its_key_and_leaves_no_mapping() {
+    run(&["luks.sh", "mount-keys.sh"], &[]);
 }
 
 #[test]
 fn the_backup_of_a_mounted_volume_shows_its_synced_files() {
-    run(include_str!("../scenarios/mount-backup.sh"), &[]);
+    run(&["mount-backup.sh"], &[]);
 }
 
 #[test]
 fn a_mount_waits_for_the_cluster_without_blocking_the_boot() {
-    run(include_str!("../scenarios/mount-boot.sh"), &["--packages=systemd"]);
+    run(&["mount-boot.sh"], &["--packages=systemd"]);
 }
