@@ -41,6 +41,14 @@ has_state() { nbdctl devices --no-headers 2> /dev/null | grep "^$DEV .* $1" > /d
 balancer() { if has_state "connected *$SERVER0"; then echo 0; else echo 1; fi; }
 reconnects() { grep -c ' connected ' /tmp/manager.log || true; }
 has_no_device() { ! compgen -G '/sys/block/nbd*/pid' > /dev/null; }
+has_no_mapping() { ! compgen -G '/sys/block/dm-*' > /dev/null; }
+# device_of PATH: the NBD device of a mounted file system. An encrypted one must have a mapping.
+device_of() {
+    local device
+    device=$(realpath -e "/sys/dev/block/$(mountpoint -d "$1")") || return
+    if [ -n "${ENCRYPTED:-}" ]; then device=$(realpath -e "$device"/slaves/*) || return; fi
+    echo "/dev/${device##*/}"
+}
 is_free() { ! connected; }
 
 completed() { local stat; read -ra stat < "/sys/block/$NAME/stat"; echo $((stat[0] + stat[4])); }

@@ -27,6 +27,7 @@ call() {
     [ "$code" = 0 ] || echo "$1: $ANSWER" >&2
     return "$code"
 }
+invalid_argument() { refuses 3 "$@"; }
 already_exists() { refuses 6 "$@"; }
 failed_precondition() { refuses 9 "$@"; }
 
@@ -41,23 +42,22 @@ use() {
         CLASS="parameters $pair" CONTEXT="volume_context $pair"
     fi
 }
-id_of() { echo "volume_id: 'kubernetes/$1'"; }
+id_of() { echo "volume_id: 'kubernetes/$1${ENCRYPTED:+@luks}'"; }
 staged() { echo "$(id_of "$1") staging_target_path: '$NODE/$1/globalmount'"; }
 range() { echo "capacity_range { required_bytes: $(($1 * MIB)) }"; }
 
 # create NAME MIB [SOURCE]
 create() {
     local source=${3:+"volume_content_source { $3 }"}
+    local class="$CLASS ${ENCRYPTED:+"parameters { key: 'encrypted' value: 'true' }"}"
     call Controller/CreateVolume \
-        "name: '$1' $(range "$2") volume_capabilities $ACCESS $CLASS $source"
+        "name: '$1' $(range "$2") volume_capabilities $ACCESS $class $source"
 }
-stage() { call Node/NodeStageVolume "$(staged "$1") volume_capability $ACCESS $CONTEXT"; }
+mounted() { echo "$(staged "$1") volume_capability $ACCESS $CONTEXT ${SECRETS:-}"; }
+stage() { call Node/NodeStageVolume "$(mounted "$1")"; }
 unstage() { call Node/NodeUnstageVolume "$(staged "$1")"; }
 # publish NAME PATH [READ_ONLY]
-publish() {
-    call Node/NodePublishVolume \
-        "$(staged "$1") target_path: '$2' volume_capability $ACCESS $CONTEXT readonly: ${3:-false}"
-}
+publish() { call Node/NodePublishVolume "$(mounted "$1") target_path: '$2' readonly: ${3:-false}"; }
 unpublish() { call Node/NodeUnpublishVolume "$(id_of "$1") target_path: '$2'"; }
 # grow NAME MIB PATH
 grow() {
@@ -70,12 +70,18 @@ has_stats() {
 }
 # The session of a device ends shortly after its detach. Until then, the volume is in use.
 delete() { wait_for call Controller/DeleteVolume "$(id_of "$1")"; }
+# together COUNT STEP...: each step runs for many claims at once.
+together() { python3 /run/job/files/csi_claims.py "$NODE" "${SECRETS:-}" "$@"; }
 
+allocated() {
+    nbdctl volume show "kubernetes/$1" -o json > /tmp/volume.json
+    grep -Po -m1 '"allocated": *\K\d+' /tmp/volume.json | sed -n 1p
+}
 has_mib() { [ "$(df --output=size -m "$1" | tail -1)" -ge "$2" ] || die "$1 is too small"; }
-has_no_device() { ! compgen -G '/sys/block/nbd*/pid' > /dev/null; }
 check_nothing_remains() {
     wait_for has_no_device
-    if grep '/nbd[0-9]' /proc/self/mountinfo; then die "a mount remains"; fi
+    has_no_mapping || die "a mapping remains"
+    if grep -E '/(nbd|dm-)[0-9]' /proc/self/mountinfo; then die "a mount remains"; fi
     [ -z "$(ls /run/pods)" ] || die "a mount point remains"
     nbdctl volume list -o name > /tmp/volumes.log
     if grep kubernetes/ /tmp/volumes.log; then die "a volume remains"; fi

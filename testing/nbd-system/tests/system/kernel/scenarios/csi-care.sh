@@ -7,10 +7,6 @@ reports() {
     { printf 'GET %s HTTP/1.0\r\n\r\n' "$1" >&3; cat <&3; } 3<> /dev/tcp/127.0.0.1/9819 \
         > /tmp/http.log && grep -q "$2" /tmp/http.log
 }
-allocated() {
-    nbdctl volume show "kubernetes/$1" -o json > /tmp/volume.json
-    grep -Po -m1 '"allocated": *\K\d+' /tmp/volume.json | sed -n 1p
-}
 has_at_most() { [ "$(allocated "$1")" -le "$2" ]; }
 
 step "a container names what it lacks, and mounts its own /dev"
@@ -39,7 +35,7 @@ call Node/NodeGetInfo ""
 POD=/run/kubelet/pods/first/volumes/kubernetes.io~csi/db/mount
 stage db
 publish db $POD
-DEV=$(findmnt -no SOURCE $POD)
+DEV=$(device_of $POD)
 grep -q ^dc4c8601ec8c "/sys/block/${DEV##*/}/backend"
 wait_for reports /devices '"machine":"a".*"connected".*"pods":\["first"\]'
 

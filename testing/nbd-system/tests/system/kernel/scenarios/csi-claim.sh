@@ -3,19 +3,21 @@ P=/run/pods
 timed() { local start; start=$(now_ms); "${@:2}"; result "$1: $(($(now_ms) - start)) ms"; }
 start_driver --nbd "$SERVER0"
 
-step "a large volume is formatted without filling it"
 use ext4
-create large $((1 << 20))
-timed "stage of a new ext4 volume of 1 TiB" stage large
-unstage large
-timed "stage of a used one" stage large
-unstage large
-allocated=$(nbdctl volume show kubernetes/large -o json | grep -Po -m1 '"allocated": *\K\d+')
-[ "${allocated%%$'\n'*}" -lt $((128 * MIB)) ] || die "the format took $allocated bytes"
-delete large
+# The zeroes of an encrypted file system take space. The benchmark of encryption has that bound.
+if [ -z "${ENCRYPTED:-}" ]; then
+    step "a large volume is formatted without filling it"
+    create large $((1 << 20))
+    timed "stage of a new ext4 volume of 1 TiB" stage large
+    unstage large
+    timed "stage of a used one" stage large
+    unstage large
+    [ "$(allocated large)" -lt $((128 * MIB)) ] || die "the format took $(allocated large) bytes"
+    delete large
+fi
 
 step "claims are created and deleted together"
-python3 /run/job/files/csi_claims.py "$NODE" "${CLAIMS:?}"
+together "${CLAIMS:?}" create delete
 check_nothing_remains
 
 step "a claim is published, grown and restored"
@@ -40,7 +42,7 @@ create restored 128 "snapshot { snapshot_id: 'kubernetes/db@monday' }"
 use ext4 MULTI_NODE_READER_ONLY
 stage restored
 cmp /tmp/data /run/a/restored/globalmount/late
-[ "$(blockdev --getro "$(findmnt -no SOURCE /run/a/restored/globalmount)")" = 1 ]
+[ "$(blockdev --getro "$(device_of /run/a/restored/globalmount)")" = 1 ]
 unstage restored
 use ext4 SINGLE_NODE_SINGLE_WRITER
 stage restored
@@ -104,7 +106,7 @@ use ext4
 failed_precondition "has data" stage raw
 
 step "the driver and the device manager are replaced under load"
-DEV=$(findmnt -no SOURCE $P/db)
+DEV=$(device_of $P/db)
 export NAME=${DEV##*/}
 mount --bind $P/db /mnt
 dd if=/dev/zero of=/mnt/fio bs=1M count=4 conv=fsync status=none

@@ -1,4 +1,7 @@
-"""Creates and stages many claims at once, and then deletes them. Arguments: DIRECTORY COUNT."""
+"""Runs steps for many claims at once. Arguments: DIRECTORY SECRETS COUNT STEP...
+
+SECRETS has the fields with the keys, and is empty for claims without encryption.
+"""
 
 import sys
 import time
@@ -8,7 +11,9 @@ import csi_pb2
 import grpc
 from google.protobuf import text_format
 
-NODE, COUNT = sys.argv[1], int(sys.argv[2])
+NODE, SECRETS, COUNT = sys.argv[1], sys.argv[2], int(sys.argv[3])
+CLASS = "parameters { key: 'encrypted' value: 'true' }" if SECRETS else ""
+SUFFIX = "@luks" if SECRETS else ""
 ACCESS = "{ mount { fs_type: 'ext4' } access_mode { mode: SINGLE_NODE_WRITER } }"
 CHANNEL = grpc.insecure_channel(
     f"unix://{NODE}/csi.sock", [("grpc.default_authority", "localhost")]
@@ -21,22 +26,31 @@ def call(service: str, name: str, fields: str) -> None:
 
 
 def volume(name: str) -> str:
-    return f"volume_id: 'kubernetes/{name}'"
+    return f"volume_id: 'kubernetes/{name}{SUFFIX}'"
 
 
 def staged(name: str) -> str:
     return f"{volume(name)} staging_target_path: '{NODE}/{name}/globalmount'"
 
 
+def stage(name: str) -> None:
+    call("Node", "NodeStageVolume", f"{staged(name)} volume_capability {ACCESS} {SECRETS}")
+
+
+def unstage(name: str) -> None:
+    call("Node", "NodeUnstageVolume", staged(name))
+
+
 def create(name: str) -> None:
     size = f"capacity_range {{ required_bytes: {16 << 20} }}"
-    call("Controller", "CreateVolume", f"name: '{name}' {size} volume_capabilities {ACCESS}")
-    call("Node", "NodeStageVolume", f"{staged(name)} volume_capability {ACCESS}")
+    fields = f"name: '{name}' {size} volume_capabilities {ACCESS} {CLASS}"
+    call("Controller", "CreateVolume", fields)
+    stage(name)
     call("Controller", "CreateSnapshot", f"name: '{name}' source_{volume(name)}")
 
 
 def delete(name: str) -> None:
-    call("Node", "NodeUnstageVolume", staged(name))
+    unstage(name)
     while True:
         try:
             call("Controller", "DeleteVolume", volume(name))
@@ -49,9 +63,11 @@ def delete(name: str) -> None:
     call("Controller", "DeleteSnapshot", f"snapshot_id: 'kubernetes/{name}@{name}'")
 
 
+STEPS = {step.__name__: step for step in (create, stage, unstage, delete)}
+
 with ThreadPoolExecutor(COUNT) as pool:
-    for step in create, delete:
+    for step in sys.argv[4:]:
         start = time.monotonic()
-        list(pool.map(step, [f"claim-{number}" for number in range(COUNT)]))
+        list(pool.map(STEPS[step], [f"claim-{number}" for number in range(COUNT)]))
         seconds = time.monotonic() - start
-        print(f"@@RESULT {step.__name__} {COUNT} claims: {seconds:.0f} s", flush=True)
+        print(f"@@RESULT {step} {COUNT} claims: {seconds:.0f} s", flush=True)

@@ -1,8 +1,13 @@
 # shellcheck shell=bash
-# The Docker daemon, the plugin, and the calls between them.
+# The Docker plugin, and the calls that it gets.
 export NBD_SERVERS=$NBDCTL_NBD NBDCTL_SERVER=$NBD_HOST:$API_PORT
 POINTS=/run/cinderblock/docker/volumes
 ln -s nbdctl /run/job/files/nbd-docker
+if [ -n "${ENCRYPTED:-}" ]; then
+    export NBD_DOCKER_KEY_DIR=/run/keys
+    mkdir -p /run/keys/shop
+    echo "$KEY" > /run/keys/shop/key
+fi
 
 # start_plugin [RELEASE_AFTER]: by default, only Docker's calls release a volume.
 start_plugin() {
@@ -13,16 +18,9 @@ start_plugin() {
 }
 kill_plugin() { kill -9 "$PLUGIN"; wait "$PLUGIN" 2> /dev/null || true; }
 
-start_docker() {
-    : > /tmp/dockerd.log
-    dockerd --containerd=/run/containerd.sock --iptables=false --bridge=none &>> /tmp/dockerd.log &
-    DOCKER=$!
-    wait_for grep -q 'API listen' /tmp/dockerd.log
-}
-state() { docker inspect -f '{{.State.Status}}' "$@" | xargs; }
-
-# call NAME VOLUME ID: calls the plugin as Docker does. A container would take seconds to start.
+# call NAME VOLUME ID [OPTIONS]: calls the plugin as Docker does. A container takes seconds to start.
 call() {
+    local body="{\"Name\": \"$2\", \"ID\": \"${3:-}\", \"Opts\": {${4:-}}}"
     python3 -S -c 'import socket, sys
 name, body = sys.argv[1:]
 plugin = socket.socket(socket.AF_UNIX)
@@ -30,7 +28,7 @@ plugin.connect("/run/docker/plugins/cinderblock.sock")
 head = f"POST /VolumeDriver.{name} HTTP/1.0\r\nContent-Length: {len(body)}\r\n\r\n"
 plugin.sendall((head + body).encode())
 reply = plugin.makefile().read()
-sys.exit(0 if reply.split()[1] == "200" else reply)' "$1" "{\"Name\": \"$2\", \"ID\": \"${3:-}\"}"
+sys.exit(0 if reply.split()[1] == "200" else reply)' "$1" "$body"
 }
 
 is_released() { [ ! -e "$POINTS/$1" ]; }

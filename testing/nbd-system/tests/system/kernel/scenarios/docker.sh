@@ -1,4 +1,12 @@
 # shellcheck shell=bash
+start_docker() {
+    : > /tmp/dockerd.log
+    dockerd --containerd=/run/containerd.sock --iptables=false --bridge=none &>> /tmp/dockerd.log &
+    DOCKER=$!
+    wait_for grep -q 'API listen' /tmp/dockerd.log
+}
+state() { docker inspect -f '{{.State.Status}}' "$@" | xargs; }
+
 allow_containers
 start_manager
 start_plugin
@@ -11,14 +19,15 @@ tar -C /usr -c bin/busybox | docker import - busybox
 
 step "a container writes to a new volume"
 refuses 1 "ext4 needs 16MiB" docker volume create -d cinderblock -o size=1MiB db
-docker volume create -d cinderblock -o size=32MiB db
+docker volume create -d cinderblock -o size=32MiB ${ENCRYPTED:+--opt=key=shop} db
 # shellcheck disable=SC2016 # The container's shell expands these.
 docker run -d --name writer --network none --mount src=db,dst=/db,volume-driver=cinderblock \
     busybox busybox sh -ec 'until [ -e /db/stop ]; do
         echo $((n += 1)) >> /db/log; sync /db/log; sleep 0.5
     done; echo $n > /db/count'
-wait_for test -s $POINTS/db/data/log
-[ "$(ls $POINTS/db/data)" = log ]
+wait_for test -s "$POINTS/db/data/log"
+[ "$(ls "$POINTS/db/data")" = log ]
+device_of "$POINTS/db"
 
 step "it outlasts the plugin and the leader"
 kill_plugin
@@ -38,15 +47,16 @@ refuses 1 "attached by hand" call Mount small a
 nbdctl detach "$DEV"
 
 step "a volume with data keeps its file system, and each mount counts"
-sync $POINTS/db/data/copy
-nbdctl volume clone docker/db docker/clone --label docker/fs=xfs
+sync "$POINTS/db/data/copy"
+nbdctl volume clone docker/db docker/clone --label docker/fs=xfs \
+    ${ENCRYPTED:+--label=cinderblock/encryption=shop}
 call Mount clone a
 call Mount clone a
 call Unmount clone a
 call Unmount clone unknown
-cmp /tmp/data $POINTS/clone/data/copy
-mv $POINTS/clone/data $POINTS/clone/moved
-ln -s moved $POINTS/clone/data
+cmp /tmp/data "$POINTS/clone/data/copy"
+mv "$POINTS/clone/data" "$POINTS/clone/moved"
+ln -s moved "$POINTS/clone/data"
 refuses 1 "not a directory" call Mount clone b
 
 step "only a volume without a container is released"
@@ -60,7 +70,7 @@ kill_plugin
 step "the next container finds the data, even without the control API"
 mark kill-api
 start_plugin
-touch $POINTS/db/data/stop
+touch "$POINTS/db/data/stop"
 [ "$(docker wait writer)" = 0 ]
 docker rm writer
 wait_for is_released db
@@ -94,13 +104,13 @@ wait_for is_released db
 
 step "a fenced volume works again after its last user has left"
 call Mount db a
-mount --bind $POINTS/db/data /mnt
+mount --bind "$POINTS/db/data" /mnt
 nbdctl volume fence docker/db
 wait_for has_failed
 refuses 1 "stop all its users" call Mount db b
 umount /mnt
 call Mount db b
-cmp /tmp/data $POINTS/db/data/copy
+cmp /tmp/data "$POINTS/db/data/copy"
 
 step "leaked counts do not prevent a deletion"
 docker volume rm db
