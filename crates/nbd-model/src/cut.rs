@@ -92,7 +92,7 @@ pub struct CutSnapshot {
 }
 
 /// The command that takes the pending snapshots of one shard, or none of them.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TakeCut {
     /// The whole cut.
     pub cut: Cut,
@@ -135,7 +135,7 @@ pub struct CutOrder {
 }
 
 /// A message to the leader of a shard.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Call {
     /// A current read: could this command succeed? The reply lists the snapshots in its way that
     /// are pending, or that the same request took. If there are none, the leader also checks its

@@ -34,7 +34,8 @@ impl FormatLevel {
     pub const GROWTH: Self = Self(6);
 
     /// Adds the wanted copies and the recovery numbers of shards to the map, the fills of
-    /// volumes, and queues of writers: `meta.redb` 9, shard snapshot 8, and commands from 41 on.
+    /// volumes, queues of writers, and snapshot groups: `meta.redb` 9, shard snapshot 8, and
+    /// commands from 41 on.
     pub const HEALING: Self = Self(7);
 
     /// The highest level that this release supports.

@@ -93,3 +93,72 @@ impl CutOrder {
 fn parse_single(data: &[u8]) -> Option<Command<'_>> {
     decode_all(data).next()?.ok().filter(|it| it.payload.end == data.len())?.parse(data)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::needs_own_entry;
+    use crate::{Labels, ShardId};
+
+    const GOLDEN: &str = include_str!("../../tests/golden/cut_commands.txt");
+
+    fn take() -> TakeCut {
+        let id = CutId::new(0x0c0d).unwrap();
+        TakeCut {
+            cut: Cut { id, size: 3, first: VolumeId(4), first_shard: ShardId(2) },
+            volumes: vec![VolumeId(5), VolumeId(7)],
+            name: "mo".to_owned(),
+            labels: Labels::from([("a".to_owned(), "b".to_owned())]),
+            key: 0x0102,
+            fingerprint: 0x0304,
+            now_ms: 0x0a0b,
+        }
+    }
+
+    fn order(step: CutStep, volumes: &[u64]) -> CutOrder {
+        let snapshots = volumes.iter().map(|id| (VolumeId(*id), VolumeId(9))).collect();
+        CutOrder { step, cut: take().cut.id, snapshots }
+    }
+
+    #[test]
+    fn the_commands_keep_their_bytes() {
+        let entry = take().encode().unwrap();
+        assert_eq!(entry[..], crate::golden::bytes(GOLDEN, "take"));
+        assert_eq!(TakeCut::from_command(&entry), Some(take()));
+        assert!(needs_own_entry(&entry));
+        for (name, step) in [
+            ("check", CutStep::Check),
+            ("confirm", CutStep::Confirm),
+            ("discard_all", CutStep::Discard),
+            ("discard_unchecked", CutStep::DiscardUnchecked),
+        ] {
+            let entry = order(step, &[5]).encode();
+            assert_eq!(entry[..], crate::golden::bytes(GOLDEN, name));
+            assert_eq!(CutOrder::from_command(&entry), Some(order(step, &[5])));
+        }
+    }
+
+    #[test]
+    fn malformed_commands_are_refused() {
+        let sized = |size| TakeCut { cut: Cut { size, ..take().cut }, ..take() };
+        for bad in [sized(0), sized(1), sized(65), TakeCut { key: 0, ..take() }] {
+            assert_eq!(TakeCut::from_command(&bad.encode().unwrap()), None);
+        }
+        let many: Vec<u64> = (1..=65).collect();
+        let largest = order(CutStep::Check, &many[..64]).encode();
+        assert!(CutOrder::from_command(&largest).is_some());
+        assert_eq!(CutOrder::from_command(&largest.repeat(2)), None);
+        for volumes in [&[][..], &[1, 1], &[2, 1], &many] {
+            assert_eq!(CutOrder::from_command(&order(CutStep::Check, volumes).encode()), None);
+        }
+    }
+
+    #[test]
+    fn an_id_has_16_hex_digits() {
+        assert_eq!(take().cut.id.to_string(), "0000000000000c0d");
+        assert_eq!("0000000000000c0d".parse(), Ok(take().cut.id));
+        for text in ["", "c0d", "0000000000000000", "+000000000000c0d"] {
+            assert!(text.parse::<CutId>().is_err(), "{text}");
+        }
+    }
+}

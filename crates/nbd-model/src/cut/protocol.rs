@@ -363,3 +363,6 @@ impl<S: Shards> Caller<'_, S> {
 fn count(snapshots: &[CutSnapshot], state: CutState) -> usize {
     snapshots.iter().filter(|it| it.state == state).count()
 }
+
+#[cfg(test)]
+mod tests;

@@ -475,6 +475,17 @@ mod tests {
     }
 
     #[test]
+    fn the_member_of_a_group_keeps_its_bytes() {
+        let (id, first_shard) = (CutId::new(7).unwrap(), nbd_model::ShardId(2));
+        let cut = Cut { id, size: 3, first: VolumeId(1), first_shard };
+        let mut member = record();
+        member.info.group = Some(GroupMember { cut, state: CutState::Confirmed });
+        let tail = [&[8, 22, 0, 7][..], &[0; 7], &[3, 1], &[0; 7], &[2, 0, 0, 0, 4]].concat();
+        assert_eq!(member.encode(), [record().encode(), tail].concat());
+        assert_eq!(SnapshotRecord::decode(VolumeId(9), &member.encode()), Some(member));
+    }
+
+    #[test]
     fn truncated_records_and_unknown_tags_are_refused() {
         let mut body = record().encode();
         // A record may end after each of its fields.

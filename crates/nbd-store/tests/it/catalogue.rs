@@ -1,6 +1,7 @@
 //! Creating, changing and deleting volumes: the effects on their data and sessions, including a
 //! crash at any point.
 
+mod cuts;
 mod redirects;
 mod writers;
 

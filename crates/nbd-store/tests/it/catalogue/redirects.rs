@@ -1,6 +1,6 @@
 //! Redirects and pending clones: their commands, their storage, and that a name has one volume.
 
-mod cluster;
+pub(super) mod cluster;
 
 use bytes::Bytes;
 use nbd_log::io::MemoryDisk;

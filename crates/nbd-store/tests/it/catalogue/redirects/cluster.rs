@@ -32,22 +32,22 @@ const ROOTS: NonZeroU32 = NonZeroU32::new(3).unwrap();
 
 /// A call has timed out, or its shard has no leader.
 #[derive(Debug)]
-pub(super) struct NoAnswer;
+pub(crate) struct NoAnswer;
 
 /// A creator, a deleter, or one round of a leader's task.
-pub(super) struct Process<'a>(Pin<Box<dyn Future<Output = ()> + 'a>>);
+pub(crate) struct Process<'a>(Pin<Box<dyn Future<Output = ()> + 'a>>);
 
 impl<'a> Process<'a> {
-    pub(super) fn new<T>(work: impl Future<Output = Result<T, NoAnswer>> + 'a) -> Self {
+    pub(crate) fn new<T>(work: impl Future<Output = Result<T, NoAnswer>> + 'a) -> Self {
         Self(Box::pin(async { _ = work.await }))
     }
 
     /// Runs until the next pause. Returns `false` if the process has ended.
-    pub(super) fn step(&mut self) -> bool {
+    pub(crate) fn step(&mut self) -> bool {
         self.0.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
     }
 
-    pub(super) fn finish(mut self) {
+    pub(crate) fn finish(mut self) {
         while self.step() {}
     }
 }
@@ -86,7 +86,7 @@ fn open_among(disk: &MemoryDisk, shard: ShardId, others: &[ShardId]) -> Node {
 
 /// The shards 0 to 2, each with a volume `source`, and the shards of their splits. [`NAME`] begins
 /// in [`HOME`], and no process ever learns of a split.
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     state: RefCell<State>,
 }
 
@@ -106,7 +106,7 @@ struct State {
 }
 
 impl Cluster {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let shard = |id| {
             let disk = MemoryDisk::new(1);
             // Only a formed replica takes part in a split.
@@ -128,24 +128,24 @@ impl Cluster {
         Self { state: RefCell::new(state) }
     }
 
-    pub(super) fn set_loss(&self, loss: f64) {
+    pub(crate) fn set_loss(&self, loss: f64) {
         self.state.borrow_mut().loss = loss;
     }
 
-    pub(super) fn acknowledged(&self) -> usize {
+    pub(crate) fn acknowledged(&self) -> usize {
         self.state.borrow().acknowledged.len()
     }
 
-    pub(super) fn reader(&self, shard: ShardId) -> ShardReader {
+    pub(crate) fn reader(&self, shard: ShardId) -> ShardReader {
         self.state.borrow().shards[shard.0 as usize].1.reader.clone()
     }
 
     /// What [`NAME`] means in each shard.
-    pub(super) fn holders(&self) -> Vec<NameHolder> {
+    pub(crate) fn holders(&self) -> Vec<NameHolder> {
         self.readers().iter().map(|reader| reader.name_holder(NAME)).collect()
     }
 
-    fn readers(&self) -> Vec<ShardReader> {
+    pub(crate) fn readers(&self) -> Vec<ShardReader> {
         self.state.borrow().shards.iter().map(|(_, node)| node.reader.clone()).collect()
     }
 
@@ -163,7 +163,7 @@ impl Cluster {
     }
 
     /// Gives the hashes from just below that of `name` to a new shard, unless a clone is pending.
-    pub(super) fn split(&self, parent: ShardId, name: &str) {
+    pub(crate) fn split(&self, parent: ShardId, name: &str) {
         let (lineage, hash) = (self.reader(parent).lineage(), name_hash(name.as_bytes()));
         let range = lineage.hashes(parent);
         let first_hash = hash - (hash - range.first) / 4;
@@ -196,12 +196,12 @@ impl Cluster {
         shards.push((copy, node));
     }
 
-    pub(super) fn apply(&self, shard: ShardId, command: Bytes) -> Outcome {
+    pub(crate) fn apply(&self, shard: ShardId, command: Bytes) -> Outcome {
         propose(&mut self.state.borrow_mut().shards[shard.0 as usize].1, command)
     }
 
     /// Applies the command of one failed call, if there is one.
-    pub(super) fn deliver_late(&self) -> bool {
+    pub(crate) fn deliver_late(&self) -> bool {
         let late = {
             let State { delayed, rng, .. } = &mut *self.state.borrow_mut();
             (!delayed.is_empty()).then(|| delayed.swap_remove(rng.random_range(0..delayed.len())))
@@ -209,7 +209,7 @@ impl Cluster {
         late.map(|(shard, command)| self.apply(shard, command)).is_some()
     }
 
-    pub(super) fn restart(&self, shard: ShardId, after_checkpoint: bool) {
+    pub(crate) fn restart(&self, shard: ShardId, after_checkpoint: bool) {
         let shards = &mut self.state.borrow_mut().shards;
         let (disk, mut node) = shards.remove(shard.0 as usize);
         if after_checkpoint {
@@ -247,7 +247,7 @@ impl Cluster {
     }
 
     /// The id of the name that a client finds under [`NAME`].
-    pub(super) fn find(&self) -> Option<VolumeId> {
+    pub(crate) fn find(&self) -> Option<VolumeId> {
         self.locate().map(|found| found.volume)
     }
 
@@ -263,14 +263,14 @@ impl Cluster {
     }
 
     /// Creates a clone that needs no redirect.
-    pub(super) fn create_clone_at_home(&self) {
+    pub(crate) fn create_clone_at_home(&self) {
         self.apply(HOME, clone_command(&self.reader(HOME), 1, false));
         let clone = self.find().unwrap();
         self.state.borrow_mut().acknowledged.insert(clone);
     }
 
     /// Creates a clone named [`NAME`] in `shard`.
-    pub(super) async fn create_clone(&self, shard: ShardId, key: u128) -> Result<(), NoAnswer> {
+    pub(crate) async fn create_clone(&self, shard: ShardId, key: u128) -> Result<(), NoAnswer> {
         let source = Redirect::new("source", VolumeId::new(shard, 1));
         let command = clone_command(&self.reader(self.owner(Side::Volume, &source)), key, true);
         if let Outcome::VolumeCreated(clone) | Outcome::VolumeRepeated(clone) =
@@ -289,7 +289,7 @@ impl Cluster {
     }
 
     /// Creates an empty volume named [`NAME`], as an attach does.
-    pub(super) async fn create_volume(&self) -> Result<(), NoAnswer> {
+    pub(crate) async fn create_volume(&self) -> Result<(), NoAnswer> {
         match self.call(HOME, encode_create_volume(NAME, 4096, "").unwrap()).await? {
             Outcome::VolumeCreated(volume) | Outcome::VolumeExists(volume) => {
                 self.state.borrow_mut().acknowledged.insert(volume.name_id);
@@ -300,7 +300,7 @@ impl Cluster {
     }
 
     /// Deletes the volume named [`NAME`].
-    pub(super) async fn delete(&self) -> Result<(), NoAnswer> {
+    pub(crate) async fn delete(&self) -> Result<(), NoAnswer> {
         self.give_up_name(|volume| {
             GuardedDelete { volume, ..GuardedDelete::purge(volume.id, volume.name_id) }.encode()
         })
@@ -308,7 +308,7 @@ impl Cluster {
     }
 
     /// Renames the volume named [`NAME`], or deletes it so that it is kept.
-    pub(super) async fn park(&self, renames: bool) -> Result<(), NoAnswer> {
+    pub(crate) async fn park(&self, renames: bool) -> Result<(), NoAnswer> {
         self.give_up_name(|volume| {
             self.state.borrow_mut().parked = Some(volume.id);
             let (name, purge) =
@@ -335,7 +335,7 @@ impl Cluster {
     }
 
     /// Gives [`NAME`] back to the volume that was parked last.
-    pub(super) async fn bring_back(&self) -> Result<(), NoAnswer> {
+    pub(crate) async fn bring_back(&self) -> Result<(), NoAnswer> {
         let Some(id) = self.state.borrow().parked else { return Ok(()) };
         let shard = self.owner(Side::Volume, &Redirect::new(NAME, id));
         let Some(volume) = self.reader(shard).stored_volume(id) else { return Ok(()) };
@@ -351,7 +351,7 @@ impl Cluster {
     }
 
     /// One round of the leader of `shard`. An impatient leader does not wait for creators.
-    pub(super) async fn clean_up(
+    pub(crate) async fn clean_up(
         &self,
         shard: ShardId,
         is_impatient: bool,
@@ -373,7 +373,7 @@ impl Cluster {
     }
 
     /// Checks that a name has one volume, and an acknowledged volume has its name.
-    pub(super) fn check_name(&self) -> Result<(), String> {
+    pub(crate) fn check_name(&self) -> Result<(), String> {
         let listed = self.readers().into_iter().flat_map(|reader| reader.volumes());
         let listed: Vec<_> = listed.filter(|it| &*it.name == NAME).map(|it| it.name_id).collect();
         let (found, state) = (self.find(), self.state.borrow());
@@ -387,7 +387,7 @@ impl Cluster {
     }
 
     /// Lets each leader clean up, and checks that nothing unfinished remains.
-    pub(super) fn check_clean_up(&self) -> Result<(), String> {
+    pub(crate) fn check_clean_up(&self) -> Result<(), String> {
         let (shards, home) = (self.readers(), self.home());
         for shard in shards.iter().map(ShardReader::shard).filter(|it| *it != home).chain([home]) {
             Process::new(self.clean_up(shard, true)).finish();
