@@ -13,6 +13,8 @@
 //! [`shares`] checks the bounds of limits and fair shares, and [`backup`] those of backups.
 //! [`growth`] measures a join and a repair, and [`scale`] what more nodes gain.
 //! [`pgbench`] runs a database through a real kernel, and [`encryption`] encrypted claims.
+//! [`groups`] checks the bounds of snapshot groups.
+//! [`pgbench`] runs a database through a real kernel.
 //! [`migration`] checks the bounds of a live migration.
 
 mod backup;
@@ -27,6 +29,7 @@ mod encryption;
 mod failover;
 mod fio;
 mod first_build;
+mod groups;
 mod growth;
 mod guest;
 mod idle;
@@ -115,6 +118,8 @@ enum Measurement {
     Tls(tls::Args),
     /// The cost of snapshots, clones and rollback, against their bounds.
     Snapshots(snapshots::Args),
+    /// Snapshots of several busy volumes at one instant, against their bounds.
+    Groups(groups::Args),
     /// Limits of volumes and fair shares, against their bounds.
     Shares(shares::Args),
     /// Backups and standby copies, against their bounds.
@@ -153,6 +158,7 @@ fn main() -> Result<()> {
         Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
         Some(Measurement::Tls(args)) => tls::run(&args, &paths),
         Some(Measurement::Snapshots(args)) => snapshots::run(&args, &paths),
+        Some(Measurement::Groups(args)) => groups::run(&args, &paths),
         Some(Measurement::Shares(args)) => shares::run(&args, &paths),
         Some(Measurement::Backup(args)) => backup::run(&args, &paths),
         Some(Measurement::Migration(args)) => migration::run(&args, &paths),

@@ -1,11 +1,15 @@
 //! Clients that write while the cluster changes, and what they notice.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Instant;
 
 use anyhow::Result;
 use nbd_testkit::{NbdClient, noise};
+
+/// The time from a request to its answer.
+pub(crate) type Span = Range<Instant>;
 
 /// What the clients have seen since the last [`Writes::during`].
 #[derive(Default)]
@@ -27,6 +31,14 @@ impl Writes {
         clients: Vec<NbdClient>,
         measure: impl FnOnce(&Self) -> T,
     ) -> Result<T> {
+        Ok(Self::timed(clients, measure)?.0)
+    }
+
+    /// Like [`Self::beside`], and also returns the writes of each client.
+    pub(crate) fn timed<T>(
+        clients: Vec<NbdClient>,
+        measure: impl FnOnce(&Self) -> T,
+    ) -> Result<(T, Vec<Vec<Span>>)> {
         let writes = &Self::default();
         thread::scope(|scope| {
             let stop = StopOnDrop(writes);
@@ -34,22 +46,24 @@ impl Writes {
             let writers: Vec<_> = clients.into_iter().map(spawn).collect();
             let measured = measure(writes);
             drop(stop);
-            writers.into_iter().try_for_each(|it| it.join().expect("a client has panicked"))?;
-            Ok(measured)
+            let spans = writers.into_iter().map(|it| it.join().expect("a client has panicked"));
+            Ok((measured, spans.collect::<Result<_>>()?))
         })
     }
 
     /// Writes scattered blocks of 4 KiB, one at a time.
-    fn run(&self, mut client: NbdClient) -> Result<()> {
+    fn run(&self, mut client: NbdClient) -> Result<Vec<Span>> {
+        let mut spans = Vec::new();
         let (data, blocks, mut block) = (noise(2, 4096), client.size() / 4096, 0);
         while !self.is_over.load(Relaxed) {
             block = (block + 2_654_435_761) % blocks;
             let sent = Instant::now();
             client.write(block * 4096, &data)?;
+            spans.push(sent..Instant::now());
             self.longest_ms.fetch_max(sent.elapsed().as_millis().try_into()?, Relaxed);
             self.count.fetch_add(1, Relaxed);
         }
-        Ok(())
+        Ok(spans)
     }
 
     /// Returns the number of writes while `wait` runs, and the longest one in milliseconds.
