@@ -271,6 +271,9 @@ impl Action {
             Self::UndeleteVolume { .. } => (link::volume(&values.name), "undeleted"),
             Self::PurgeVolume { .. } => (link::DELETED.to_owned(), "purged"),
             Self::KeepDeleted => (link::DELETED.to_owned(), "keeping"),
+            Self::Bulk { change: Bulk::Snapshot, .. } if values.together => {
+                (link::VOLUMES.to_owned(), "group-taken")
+            }
             Self::Bulk { .. } => (link::VOLUMES.to_owned(), "all-done"),
             Self::MoveLeader { shard } => (link::shard(shard), "leader-moved"),
             Self::Invite { .. } | Self::CreateToken => (link::ACCESS.to_owned(), "granted"),
@@ -291,6 +294,7 @@ impl Action {
             "limited" => "The volume has its new limits.",
             "deleted" => "The volume was deleted.",
             "snapshot-taken" => "The snapshot was taken.",
+            "group-taken" => "The snapshots were taken at one instant.",
             "snapshot-deleted" => "The snapshot was deleted.",
             "ended" => "The session was ended.",
             "replacing" => "The replacement has started. It leaves this list when it is complete.",
@@ -458,6 +462,11 @@ impl Action {
             Self::RemoveToken { name } => Command::new("token rm", &[name]),
             Self::Revoke { name } => Command::new("ca revoke", &[name]),
             Self::Upkeep(change) => change.command(values),
+            Self::Bulk { change: Bulk::Snapshot, volumes } if values.together => {
+                let mut words = vec![or(&values.name, "NAME")];
+                words.extend(volumes.iter().map(|(_, name)| name.as_str()));
+                Command::new("snapshot group", &words)
+            }
             Self::Bulk { change, volumes } => {
                 let command = |(_, name): &(_, String)| match change {
                     Bulk::Snapshot => {

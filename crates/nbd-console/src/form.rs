@@ -55,6 +55,8 @@ pub struct FormValues {
     pub with_snapshots: bool,
     /// Whether to hide a snapshot that clones need, and free it with the last of them.
     pub when_unused: bool,
+    /// Whether to take the snapshots of several volumes at one instant.
+    pub together: bool,
     /// The idempotency key of the form, so that a double click makes one change and no error.
     pub key: String,
     /// The fields of the forms for backups, notifications and quotas.
@@ -87,6 +89,7 @@ impl FormValues {
             force: field("force") == Some("true"),
             with_snapshots: field("with_snapshots") == Some("true"),
             when_unused: field("when_unused") == Some("true"),
+            together: field("together") == Some("true"),
             key: get("key"),
             upkeep: UpkeepValues::parse(get),
         }

@@ -17,6 +17,8 @@ pub const VOLUMES: &str = "/console/volumes";
 pub const VOLUME: &str = "/console/volumes/show";
 /// The charts of one volume.
 pub const VOLUME_HISTORY: &str = "/console/volumes/history";
+/// The snapshots of one group.
+pub const SNAPSHOT_GROUP: &str = "/console/volumes/snapshots/group";
 /// The list of deleted volumes that are kept.
 pub const DELETED: &str = "/console/volumes/deleted";
 /// The list of sessions.
@@ -122,6 +124,10 @@ pub(crate) fn events_of(volume: &str, node: &str) -> String {
 /// The page of a volume, with all its snapshots.
 pub(crate) fn all_snapshots(volume: &str) -> String {
     with(VOLUME, &[("name", volume), ("snapshots", "all")]) + "#snapshots"
+}
+
+pub(crate) fn snapshot_group(id: &str) -> String {
+    with(SNAPSHOT_GROUP, &[("id", id)])
 }
 
 /// The volumes that have a label.

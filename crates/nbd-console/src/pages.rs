@@ -9,8 +9,8 @@ use nbd_api::command::Command;
 use nbd_api::text::shell_word;
 use nbd_api::{
     Balancer, Cluster, ClusterActivity, ClusterHealth, Event, ListedVolume, MemberRole, Node,
-    Operation, Page, Plan, Problem, Session, Shard, ShardHealth, Snapshot, StopCheck,
-    VolumeActivity, VolumeDetails,
+    Operation, Page, Plan, Problem, Session, Shard, ShardHealth, Snapshot, SnapshotGroup,
+    StopCheck, VolumeActivity, VolumeDetails,
 };
 
 use crate::figures::{self, Direction};
@@ -238,6 +238,14 @@ impl VolumePage {
     fn directions(&self) -> [Direction; 2] {
         figures::of(self.activity.as_ref())
     }
+}
+
+/// The snapshots of one group.
+#[derive(Debug, Template)]
+#[template(path = "snapshot_group.html", whitespace = "minimize")]
+pub struct SnapshotGroupPage {
+    pub frame: Frame,
+    pub group: SnapshotGroup,
 }
 
 /// One page of sessions.

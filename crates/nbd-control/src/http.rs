@@ -42,6 +42,7 @@ mod revocation;
 mod scope;
 mod sessions;
 mod shards;
+mod snapshot_groups;
 mod snapshots;
 mod summary;
 pub(crate) mod support_bundle;
@@ -104,6 +105,8 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(sessions::writers))
         .routes(routes!(sessions::fence_writer))
         .routes(routes!(snapshots::list_of_volume, snapshots::create))
+        .routes(routes!(snapshot_groups::list, snapshot_groups::create))
+        .routes(routes!(snapshot_groups::get, snapshot_groups::delete))
         .routes(routes!(snapshots::list))
         .routes(routes!(snapshots::get, snapshots::update, snapshots::delete))
         .routes(routes!(changes::list))

@@ -162,6 +162,10 @@ pub(crate) const FAMILY_PERCENT_MAX: u64 = 25;
 /// How long the request for a split may take. The voters first run checkpoints.
 pub(crate) const SPLIT_DEADLINE: Duration = Duration::from_secs(28);
 
+/// The time that a snapshot group gets beyond the deadline. Its three attempts can take 0.5 s, 1 s
+/// and 2 s.
+pub(crate) const GROUP_EXTRA_TIME: Duration = Duration::from_secs(4);
+
 /// How long the request that gives up a shard may take. The new leader first waits for newer maps.
 pub(crate) const GIVE_UP_DEADLINE: Duration = SPLIT_DEADLINE;
 

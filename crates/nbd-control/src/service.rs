@@ -3,6 +3,7 @@
 //! - [`state`]: the state of the process, and the deadline of a request.
 //! - [`scope`]: that state as one caller sees it.
 //! - [`volumes`], [`snapshots`], [`export_name`], [`operations`]: find these for a caller.
+//! - [`snapshot_groups`]: snapshots of several volumes at one instant.
 //! - [`projects`]: adds up what each project has in all shards.
 //! - [`redirects`]: follows and changes the names that lead to another shard.
 //! - [`access`]: the certificates, tokens and invitations in the cluster map.
@@ -28,6 +29,7 @@ pub(crate) mod records;
 pub(crate) mod redirects;
 pub(crate) mod scope;
 pub(crate) mod sealing;
+pub(crate) mod snapshot_groups;
 pub(crate) mod snapshots;
 pub(crate) mod state;
 pub(crate) mod views;

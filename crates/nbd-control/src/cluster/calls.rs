@@ -145,6 +145,7 @@ calls! { Control, control, target, target, require_upgrade:
     Idempotent limit_volume(LimitVolumeRequest) -> v1::LimitVolumeReply;
     Idempotent name_volume(NameVolumeRequest) -> v1::NameVolumeReply;
     Idempotent create_snapshot(CreateSnapshotRequest) -> (ShardId, v1::CreateSnapshotReply);
+    Idempotent create_snapshot_group(CreateSnapshotGroupRequest) -> v1::CreateSnapshotGroupReply;
     ReadOnly get_snapshot(GetSnapshotRequest) -> (ShardId, v1::GetSnapshotReply);
     ReadOnly list_snapshots(ListSnapshotsRequest) -> (ShardId, v1::ListSnapshotsReply);
     ReadOnly list_projects(ListProjectsRequest) -> v1::ListProjectsReply;

@@ -75,6 +75,7 @@ pub(super) fn router() -> Router<Arc<Api>> {
         .route("/console/", get(async || Redirect::to(link::START)))
         .route(link::VOLUMES, get(pages::volumes))
         .route(link::VOLUME, get(pages::volume))
+        .route(link::SNAPSHOT_GROUP, get(pages::snapshot_group))
         .route(link::CLIENTS, get(pages::clients))
         .route(link::SHARDS, get(pages::shards))
         .route(link::NODES, get(pages::nodes))

@@ -77,7 +77,9 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
 
 /// Adds the label constraints that utoipa's attributes cannot express.
 fn add_label_constraints(document: &mut Value) {
-    for schema in ["CreateVolume", "UpdateVolume", "CreateSnapshot", "UpdateSnapshot"] {
+    for schema in
+        ["CreateVolume", "UpdateVolume", "CreateSnapshot", "UpdateSnapshot", "CreateSnapshotGroup"]
+    {
         let labels = &mut document["components"]["schemas"][schema]["properties"]["labels"];
         labels["propertyNames"] = json!({"pattern": "^[A-Za-z0-9._/-]{1,63}$"});
         labels["maxProperties"] = json!(nbd_model::limits::LABELS_MAX);
@@ -124,7 +126,7 @@ fn declare_problems(method: &str, operation: &mut Value) {
     // These operations return 404 if a parameter or a field names something unknown.
     let has_name = matches!(
         operation["operationId"].as_str(),
-        Some("listSessions" | "checkStop" | "createVolume" | "addJob")
+        Some("listSessions" | "checkStop" | "createVolume" | "addJob" | "createSnapshotGroup")
     );
     let may_be_unsupported = matches!(
         operation["operationId"].as_str(),

@@ -140,7 +140,7 @@ fn volume() -> Volume {
 const SNAPSHOTS: SnapshotUse =
     SnapshotUse { count: 2, allocated: 8 << 20, inherited: 0, hidden: 0 };
 
-fn snapshot_examples() -> [Example; 7] {
+fn snapshot_examples() -> [Example; 11] {
     let snapshot = Snapshot {
         id: "0000000000000002".to_owned(),
         name: "monday".to_owned(),
@@ -161,7 +161,22 @@ fn snapshot_examples() -> [Example; 7] {
     let range = ChangedRange { offset: 1 << 20, length: 128 << 10, kind: RangeKind::Data };
     let changes = Changes { ranges: vec![range], next: None };
     let by_id = |operation| example(operation).with("id", snapshot.id.clone());
+    let id = "5f0c9a7e21d4b386";
+    let group = SnapshotGroup {
+        id: id.to_owned(),
+        name: snapshot.name.clone(),
+        created: timestamp(),
+        volume_count: 1,
+        complete: true,
+        snapshots: vec![Snapshot { group: Some(id.to_owned()), ..snapshot.clone() }],
+    };
+    let (name, volumes) = (group.name.clone(), vec![snapshot.volume.clone()]);
+    let together = CreateSnapshotGroup { name, volumes, labels: labels(), ..Default::default() };
     [
+        example("listSnapshotGroups").with("limit", 100).gets(&page(&group)),
+        example("createSnapshotGroup").sends(&together).gets(&group),
+        example("getSnapshotGroup").with("id", id).gets(&group),
+        example("deleteSnapshotGroup").with("id", id).with("force", false),
         example("listSnapshots").with("limit", 100).gets(&page(&snapshot)),
         example("listVolumeSnapshots").with("name", "vol1").gets(&page(&snapshot)),
         example("createSnapshot").with("name", "vol1").sends(&create).gets(&snapshot),

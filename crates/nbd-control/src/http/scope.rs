@@ -64,6 +64,8 @@ impl RouteRule {
             | "/repositories/{name}/backups"
             | "/repositories/{name}/restores"
             | "/repositories/{name}/volumes"
+            | "/snapshot-groups"
+            | "/snapshot-groups/{id}"
             | "/snapshots"
             | "/snapshots/{id}"
             | "/snapshots/{id}/changes"

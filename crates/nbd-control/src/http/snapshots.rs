@@ -9,7 +9,6 @@ use nbd_api::{CopyKind, CreateSnapshot, PREFIX, Page, Snapshot, UpdateSnapshot};
 use nbd_model::is_snapshot_name;
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
 use nbd_rpc::v1::{self, Event};
-use serde::{Deserialize, Serialize};
 
 use super::input::{Body, OptionalBody, Params, Segments};
 use super::location::with_location;
@@ -19,28 +18,9 @@ use crate::paging::{cursor, merge_shards};
 use crate::service::idempotency::IdempotencyKey;
 use crate::service::problem::{ErrorResponse, incomplete, require_any_shard};
 use crate::service::scope::Scope;
-use crate::service::snapshots::{fetch, find, id_of, own_id, take};
+use crate::service::snapshot_groups;
+use crate::service::snapshots::{Position, fetch, find, id_of, own_id, take};
 use crate::service::views::{Found, snapshot_view, split_labels};
-
-/// A position in a list of snapshots, and the content of a cursor. Ids grow with time.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Position {
-    volume: String,
-    snapshot: u64,
-}
-
-impl Position {
-    fn of((_, snapshot): &Found) -> Self {
-        Self { volume: snapshot.volume_name.clone(), snapshot: snapshot.id }
-    }
-}
-
-impl From<Position> for v1::SnapshotPosition {
-    fn from(Position { volume, snapshot }: Position) -> Self {
-        Self { volume_name: volume, snapshot }
-    }
-}
 
 /// Like [`fetch`], but the list ends with the last volume of the caller's project.
 async fn fetch_own(
@@ -65,18 +45,27 @@ async fn fetch_own(
     Ok((found, more))
 }
 
+/// The parameter `snapshot`. Empty if it is absent.
+pub(super) fn name_filter(params: &Params) -> Result<String, ErrorResponse> {
+    let name = params.one("snapshot");
+    if name.is_some_and(|name| !is_snapshot_name(name)) {
+        return Err(ErrorResponse::malformed("snapshot", SNAPSHOT_NAME_RULE));
+    }
+    Ok(name.unwrap_or_default().to_owned())
+}
+
 /// Lists one page of the snapshots of the volume with this name, or of all volumes.
 async fn page(
     api: &Scope,
     volume: Option<&str>,
     params: &Params,
 ) -> Result<Page<Snapshot>, ErrorResponse> {
-    params.only(&["snapshot", "limit", "cursor"], &["label"])?;
+    params.only(&["snapshot", "group", "limit", "cursor"], &["label"])?;
     let (limit, after, labels) = (params.limit()?, params.cursor()?, labels_of(params)?);
-    let name = params.one("snapshot");
-    if name.is_some_and(|name| !is_snapshot_name(name)) {
-        return Err(ErrorResponse::malformed("snapshot", SNAPSHOT_NAME_RULE));
-    }
+    let name = name_filter(params)?;
+    let bad_id = || ErrorResponse::malformed("group", "must be an id of 16 hexadecimal digits");
+    let group = params.one("group").map(|id| snapshot_groups::parse_id(id).ok_or_else(bad_id));
+    let group = group.transpose()?;
     let (only, id, time) = match volume {
         None => (None, 0, api.list_deadline()),
         Some(volume) => {
@@ -88,8 +77,8 @@ async fn page(
     let Some(labels) = labels else {
         return Ok(Page { items: Vec::new(), next: None, missing_shards: Vec::new() });
     };
-    let name = name.unwrap_or_default().to_owned();
-    let request = v1::ListSnapshotsRequest { volume: id, name, labels, ..Default::default() };
+    let request =
+        v1::ListSnapshotsRequest { volume: id, name, labels, group, ..Default::default() };
     let start = api.caller.project.as_ref().map(|it| Position { volume: it.prefix(), snapshot: 0 });
     let after = start.max(after);
     let page = merge_shards(
@@ -118,6 +107,7 @@ async fn page(
     get, path = "/snapshots", tag = "snapshots", operation_id = "listSnapshots",
     params(
         ("snapshot" = Option<String>, Query, description = "Only snapshots with this name."),
+        ("group" = Option<String>, Query, description = "Only snapshots of this group."),
         ("label" = Option<Vec<String>>, Query, description =
             "Only snapshots with this label, as `name=value`. Repeat to require several labels."),
         ("limit" = Option<u32>, Query, description = "Maximum snapshots per page.",
@@ -142,6 +132,7 @@ pub(super) async fn list(
     params(
         ("name" = String, Path, description = "The volume's name, percent-encoded."),
         ("snapshot" = Option<String>, Query, description = "Only the snapshot with this name."),
+        ("group" = Option<String>, Query, description = "Only snapshots of this group."),
         ("label" = Option<Vec<String>>, Query, description =
             "Only snapshots with this label, as `name=value`. Repeat to require several labels."),
         ("limit" = Option<u32>, Query, description = "Maximum snapshots per page.",

@@ -2,14 +2,13 @@
 
 use nbd_api::{FillKind, Labels, Volume};
 use nbd_copy::human;
-use nbd_rpc::v1;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::record::clipped;
-use crate::paging::merge_shards;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 use crate::service::views::volume_view;
+use crate::service::volumes::labelled;
 
 const PAGE_VOLUMES: usize = 1000;
 const NAME_BYTES_MAX: usize = 80;
@@ -61,34 +60,12 @@ async fn visit(
     labels: &Labels,
     mut each: impl FnMut(Volume),
 ) -> Result<Vec<u32>, ErrorResponse> {
-    let request = v1::ListVolumesRequest {
-        labels: labels.clone().into_iter().collect(),
-        order: v1::VolumeOrder::Name.into(),
-        ..v1::ListVolumesRequest::default()
-    };
     let (mut after, mut missing) = (None, Vec::new());
     loop {
-        let page = merge_shards(
-            &api.cluster,
-            None,
-            PAGE_VOLUMES,
-            after,
-            |volume: &Volume| volume.name.clone(),
-            |route, after: Option<String>, limit| {
-                let (cluster, time) = (api.cluster.clone(), api.list_deadline());
-                let after = after.map(|name| v1::VolumePosition { name, value: 0 });
-                let request = v1::ListVolumesRequest { after, limit, ..request.clone() };
-                async move {
-                    let shard = route.shard;
-                    let reply = cluster.list_volumes(route, time, request).await?;
-                    let volumes = reply.volumes.into_iter().map(|it| volume_view(shard, it));
-                    Ok((Vec::from_iter(volumes), reply.more))
-                }
-            },
-        )
-        .await?;
-        after = page.items.last().filter(|_| page.more).map(|volume| volume.name.clone());
-        page.items.into_iter().filter(needs_backup).for_each(&mut each);
+        let page = labelled(api, "", labels, after, PAGE_VOLUMES).await?;
+        after = page.items.last().filter(|_| page.more).map(|(_, volume)| volume.name.clone());
+        let volumes = page.items.into_iter().map(|(shard, volume)| volume_view(shard, volume));
+        volumes.filter(needs_backup).for_each(&mut each);
         missing.extend(page.missing);
         if after.is_none() {
             missing.sort_unstable();

@@ -7,6 +7,7 @@ use nbd_access::Permission;
 use nbd_api::{CopyKind, Snapshot, Timestamp};
 use nbd_model::{FormatLevel, ShardId, VolumeId, is_snapshot_name};
 use nbd_rpc::v1::{self, Event};
+use serde::{Deserialize, Serialize};
 
 use super::export_name::{self, Export};
 use super::idempotency::IdempotencyKey;
@@ -16,6 +17,26 @@ use super::state::{Deadline, now_ms};
 use super::views::{Found, id_text, snapshot_view};
 use super::volumes::find_with;
 use crate::cluster::{CallError, Cluster, Conflict, Route};
+
+/// A position in a list of snapshots, and the content of a cursor. Ids grow with time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Position {
+    pub(crate) volume: String,
+    pub(crate) snapshot: u64,
+}
+
+impl Position {
+    pub(crate) fn of((_, snapshot): &Found) -> Self {
+        Self { volume: snapshot.volume_name.clone(), snapshot: snapshot.id }
+    }
+}
+
+impl From<Position> for v1::SnapshotPosition {
+    fn from(Position { volume, snapshot }: Position) -> Self {
+        Self { volume_name: volume, snapshot }
+    }
+}
 
 /// Takes a snapshot of `volume`. Without a `name`, the time is the name. Also returns whether the
 /// shard knew the `key`.
@@ -109,7 +130,12 @@ pub(crate) async fn fetch(
     time: Duration,
     request: v1::ListSnapshotsRequest,
 ) -> Result<(Vec<Found>, bool), CallError> {
+    let wants_groups = request.group.is_some();
     match cluster.list_snapshots(route.clone(), time, request).await {
+        // A leader of an earlier release ignores the filter. Its shard has no groups.
+        Ok((_, reply)) if wants_groups && reply.snapshots.iter().any(|it| it.group == 0) => {
+            Ok((Vec::new(), false))
+        }
         Ok((shard, reply)) => {
             Ok((reply.snapshots.into_iter().map(|it| (shard, it)).collect(), reply.more))
         }

@@ -81,7 +81,7 @@ pub(crate) fn snapshot_view(caller: &Principal, (shard, mut snapshot): Found) ->
         sessions: snapshot.sessions,
         clone_count: snapshot.clone_count,
         clones: snapshot.clones,
-        group: None,
+        group: (snapshot.group != 0).then(|| id_text(snapshot.group)),
     }
 }
 

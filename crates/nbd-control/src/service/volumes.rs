@@ -1,4 +1,4 @@
-//! Finds a volume by its name, for a caller.
+//! Finds a volume by its name, or volumes by their labels.
 
 use nbd_access::{Labels, Permission};
 use nbd_model::ShardId;
@@ -7,8 +7,9 @@ use nbd_rpc::v1;
 use super::problem::{ErrorResponse, incomplete};
 use super::redirects;
 use super::scope::Scope;
-use super::state::Deadline;
+use super::state::{Api, Deadline};
 use crate::cluster::CallError;
+use crate::paging::{Merged, merge_shards};
 
 /// Finds a volume that the caller manages.
 pub(crate) async fn find(
@@ -38,6 +39,34 @@ pub(crate) async fn id_of(
     let (shard, reply) = find(api, name, deadline).await?;
     let volume = reply.volume.ok_or_else(|| incomplete(shard))?;
     Ok((shard, volume.id))
+}
+
+/// One page of the volumes with this prefix and these labels, ordered by name.
+pub(crate) async fn labelled(
+    api: &Api,
+    prefix: &str,
+    labels: &nbd_api::Labels,
+    after: Option<String>,
+    limit: usize,
+) -> Result<Merged<(ShardId, v1::Volume)>, CallError> {
+    let request = v1::ListVolumesRequest {
+        prefix: prefix.to_owned(),
+        labels: labels.clone().into_iter().collect(),
+        order: v1::VolumeOrder::Name.into(),
+        ..v1::ListVolumesRequest::default()
+    };
+    let name = |(_, volume): &(ShardId, v1::Volume)| volume.name.clone();
+    merge_shards(&api.cluster, None, limit, after, name, |route, after: Option<String>, limit| {
+        let (cluster, time) = (api.cluster.clone(), api.list_deadline());
+        let after = after.map(|name| v1::VolumePosition { name, value: 0 });
+        let request = v1::ListVolumesRequest { after, limit, ..request.clone() };
+        async move {
+            let shard = route.shard;
+            let reply = cluster.list_volumes(route, time, request).await?;
+            Ok((Vec::from_iter(reply.volumes.into_iter().map(|it| (shard, it))), reply.more))
+        }
+    })
+    .await
 }
 
 /// Hides a volume of another project. It asks no shard, whose delay could reveal the volume.

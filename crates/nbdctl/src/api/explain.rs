@@ -79,6 +79,9 @@ fn explain_problem(
         (ProblemType::NotFound, _) if SnapshotName::parse(name).is_some() => {
             failure.hint("`nbdctl snapshot --help` lists the commands that take VOLUME@NAME")
         }
+        (ProblemType::NotFound, _) if problem.detail.starts_with("unknown path") => {
+            failure.hint(VERSION_HINT)
+        }
         (ProblemType::Unauthorized, _) => failure.hint(token_hint(settings)),
         (ProblemType::Forbidden, _) => {
             failure.hint("use a token with the admin role for this project, or for the cluster")
@@ -141,10 +144,10 @@ fn option(field: &str) -> String {
         (IDEMPOTENCY_KEY, _) => "--key".to_owned(),
         (
             "size" | "description" | "force" | "requests" | "grpc" | "prefix" | "sort" | "limit"
-            | "shard" | "volume" | "zone" | "uses",
+            | "shard" | "volume" | "zone" | "uses" | "selector" | "group",
             _,
         ) => format!("--{name}"),
-        ("name" | "node" | "source" | "snapshot", _) => format!("the {name}"),
+        ("name" | "node" | "source" | "snapshot" | "volumes", _) => format!("the {name}"),
         (other, _) => human::visible(other),
     }
 }

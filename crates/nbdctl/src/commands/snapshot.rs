@@ -1,9 +1,11 @@
 //! `nbdctl snapshot`: take, list, show, label and delete snapshots.
 //!
 //! - `diff`: compares two snapshots.
+//! - `group`: takes and lists snapshots of several volumes at one instant.
 //! - `remove`: deletes some or all snapshots of a volume.
 
 mod diff;
+mod group;
 mod remove;
 
 use std::time::Duration;
@@ -49,6 +51,12 @@ enum Command {
         #[arg(long, value_name = "WORD", value_parser = volume::key)]
         key: Option<String>,
     },
+    /// Take snapshots of several volumes at one instant.
+    #[command(after_help = group::HELP)]
+    Group(group::Args),
+    /// List the groups of snapshots.
+    #[command(after_help = group::LIST_HELP)]
+    Groups(Selector),
     /// List snapshots: by volume, and then oldest first.
     #[command(after_help = LIST_HELP, aliases = ["ls", "get"])]
     List {
@@ -57,6 +65,9 @@ enum Command {
         volume: Option<String>,
         #[command(flatten)]
         selector: Selector,
+        /// List only the snapshots of this group, and warn if it is incomplete.
+        #[arg(long, value_name = "GROUP", value_parser = group::id)]
+        group: Option<String>,
         /// List at most this number of snapshots. Default: all.
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
@@ -84,8 +95,11 @@ enum Command {
     #[command(after_help = remove::HELP, aliases = ["remove", "delete", "del"])]
     Rm {
         /// The snapshots, or a volume followed by names of its snapshots.
-        #[arg(required = true, value_name = "VOLUME@NAME")]
+        #[arg(required_unless_present = "group", value_name = "VOLUME@NAME")]
         snapshots: Vec<String>,
+        /// Delete the snapshots of the group with this id.
+        #[arg(long, value_name = "GROUP", value_parser = group::id, conflicts_with = "snapshots")]
+        group: Option<String>,
         #[command(flatten)]
         flags: remove::Flags,
     },
@@ -109,6 +123,7 @@ enum Command {
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl snapshot create vol1 monday
+  nbdctl snapshot group tuesday vol1 vol2     # both at one instant
   nbdctl snapshot list vol1
   nbdctl export vol1@monday monday.img
   nbdctl snapshot rm vol1@monday
@@ -185,9 +200,16 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             };
             create(context, volume, &CreateSnapshot { name, labels }, key.as_deref())
         }
-        Command::List { volume, selector, limit } => {
+        Command::Group(args) => group::take(context, args),
+        Command::Groups(selector) => group::list(context, selector),
+        Command::List { volume, selector, group, limit } => {
             let list = with_labels(requests::snapshots(volume.as_deref()), &selector.labels());
-            context.list(&list, limit.into(), list_columns(), list_row)
+            let list = list.of_group(group.as_deref());
+            context.list(&list, limit.into(), list_columns(), list_row)?;
+            if let Some(id) = group {
+                group::warn_if_incomplete(&context.client.ask(&requests::snapshot_group(&id))?);
+            }
+            Ok(())
         }
         Command::Show(snapshot) => {
             let snapshot = look_up(&context.client, snapshot.names()?)?;
@@ -198,7 +220,8 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             label(context, &snapshot, &UpdateSnapshot { labels: changes.patch() })
         }
         Command::Keep(snapshot) => keep(context, &snapshot),
-        Command::Rm { snapshots, flags } => remove::named(context, &snapshots, &flags),
+        Command::Rm { group: Some(id), flags, .. } => remove::group(context, &id, &flags),
+        Command::Rm { snapshots, flags, .. } => remove::named(context, &snapshots, &flags),
         Command::Purge { volume, flags } => remove::all(context, &volume, &flags),
         Command::Clone(args) => {
             // Otherwise `snapshot clone vol1 monday` would copy the present content to `monday`.
@@ -271,6 +294,7 @@ fn details_of(out: &Output, snapshot: &Snapshot) -> String {
         ("Sessions", vec![Cell::number(snapshot.sessions.into())]),
         ("Clones", clones.into_iter().map(Into::into).collect()),
         ("Id", vec![human::visible(&snapshot.id).into()]),
+        ("Group", snapshot.group.iter().map(|id| human::visible(id).into()).collect()),
         ("Labels", labels::texts(&snapshot.labels).into_iter().map(Into::into).collect()),
         ("Export", vec![format!("{}, read-only", human::name(&snapshot.export)).into()]),
         ("Attach", vec![format!("sudo {}", shell::nbdctl("attach", &[&snapshot.export])).into()]),

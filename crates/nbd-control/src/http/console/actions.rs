@@ -12,8 +12,8 @@ use nbd_rpc::v1;
 use serde_json::Map;
 
 use super::bodies::{
-    audited, fill_fields, key_header, new_limits, new_settings, new_snapshot, new_volume, object,
-    volume_changes, with_size,
+    audited, fill_fields, key_header, new_group, new_limits, new_settings, new_snapshot,
+    new_volume, object, volume_changes, with_size,
 };
 use super::common::{html, keep_deleted_seconds, survey, with_health};
 use super::values::{Outcome, Submitted, fields, params};
@@ -21,7 +21,8 @@ use super::{access, upkeep};
 use crate::http::input::{self, AuditBody, Body, OptionalBody, Params, Segments};
 use crate::http::problem::{AuditOutcome, status_and_title};
 use crate::http::{
-    clones, invitations, naming, nodes, operations, placement, sessions, shards, snapshots, volumes,
+    clones, invitations, naming, nodes, operations, placement, sessions, shards, snapshot_groups,
+    snapshots, volumes,
 };
 use crate::overview::{leader, members, node_of};
 use crate::service::problem::ErrorResponse;
@@ -367,6 +368,10 @@ async fn run(
         Action::PurgeVolume { name, id } => {
             check_deleted(api, &name, &id).await?;
             naming::purge(scope, Segments(id), none).await.map(drop)
+        }
+        Action::Bulk { change: Bulk::Snapshot, volumes } if values.together => {
+            let body = new_group(&volumes, values);
+            snapshot_groups::create(scope, none, key_header(values), body).await.map(drop)
         }
         Action::Bulk { change, volumes } => run_bulk(api, change, &volumes, values).await,
         Action::MoveLeader { shard } => {

@@ -89,6 +89,15 @@ pub(super) fn new_snapshot(values: &FormValues) -> OptionalBody {
     OptionalBody(reject_bad_label(Fields::new(object), values))
 }
 
+/// `selected` has the id and the name of each volume.
+pub(super) fn new_group(selected: &[(String, String)], values: &FormValues) -> Body {
+    Body(object([
+        ("name", values.name.clone().into()),
+        ("volumes", selected.iter().map(|(_, name)| name.as_str()).collect()),
+        ("volume_ids", selected.iter().map(|(id, name)| (name.as_str(), id.as_str())).collect()),
+    ]))
+}
+
 pub(super) fn new_settings(values: &FormValues) -> Result<Body, ErrorResponse> {
     let mut object = Map::new();
     if !values.placement.is_empty() {
@@ -197,6 +206,7 @@ pub(super) fn audited(action: &Action, values: &FormValues) -> Value {
         valid_for,
         uses,
         replace,
+        together,
         old_labels: _,
         key: _,
         upkeep: _,
@@ -226,6 +236,7 @@ pub(super) fn audited(action: &Action, values: &FormValues) -> Value {
         ("with_snapshots", with_snapshots),
         ("when_unused", when_unused),
         ("replace", replace),
+        ("together", together),
     ];
     let flags = flags.into_iter().filter(|(_, is_set)| **is_set);
     texts.chain(flags.map(|(field, _)| (field, Value::Bool(true)))).collect()

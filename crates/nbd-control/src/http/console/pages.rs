@@ -5,8 +5,8 @@ use axum::{Extension, Json};
 use nbd_api::{ClusterAddresses, NodeState, Page, ProblemType, Session, Shard, Snapshot};
 use nbd_console::history_pages::EVENT_ROWS;
 use nbd_console::pages::{
-    ClientsPage, DETAILED_SHARDS_MAX, NodesPage, OperationsPage, ShardsPage, StartPage, VolumePage,
-    VolumeQuery, VolumesPage,
+    ClientsPage, DETAILED_SHARDS_MAX, NodesPage, OperationsPage, ShardsPage, SnapshotGroupPage,
+    StartPage, VolumePage, VolumeQuery, VolumesPage,
 };
 use nbd_console::upkeep_pages::{NotificationsPage, OperationPage, ProjectsPage};
 use nbd_console::{Frame, PAGE_ROWS, link};
@@ -27,6 +27,7 @@ use crate::limits::OVERVIEW_DEADLINE;
 use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
+use crate::service::snapshot_groups;
 
 /// Never fails, because this page explains outages. Its cost does not depend on the number of
 /// volumes.
@@ -118,6 +119,16 @@ pub(super) async fn volume(
         shows_all_snapshots: given.one("snapshots") == Some("all"),
         activity: activity.ok(),
     }))
+}
+
+pub(super) async fn snapshot_group(
+    api: Scope,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let id = required(&given, "id")?;
+    let (overview, group) = tokio::join!(survey(&api), snapshot_groups::find(&api, id));
+    Ok(html(&SnapshotGroupPage { frame: with_health(frame, &api, &overview), group: group? }))
 }
 
 /// Where clients attach: at the load balancers that run, or else at a node.

@@ -270,11 +270,16 @@ impl Fields {
 
     /// Takes the labels of a new volume. Null values are errors.
     pub(crate) fn labels(&mut self) -> Labels {
+        self.labels_named("labels")
+    }
+
+    /// Like [`labels`](Self::labels), from the field `object`.
+    pub(crate) fn labels_named(&mut self, object: &str) -> Labels {
         let mut labels = Labels::new();
-        for (name, value) in self.label_changes() {
+        for (name, value) in self.label_changes_named(object) {
             match value {
                 Some(value) => _ = labels.insert(name, value),
-                None => self.reject(&pointer(&["labels", &name]), "must be a string"),
+                None => self.reject(&pointer(&[object, &name]), "must be a string"),
             }
         }
         labels
@@ -295,22 +300,26 @@ impl Fields {
 
     /// Takes the labels of a patch. A value of `None` removes the label.
     pub(crate) fn label_changes(&mut self) -> BTreeMap<String, Option<String>> {
+        self.label_changes_named("labels")
+    }
+
+    fn label_changes_named(&mut self, object: &str) -> BTreeMap<String, Option<String>> {
         let mut changes = BTreeMap::new();
-        let labels = match self.left.remove("labels") {
+        let labels = match self.left.remove(object) {
             None => return changes,
             Some(Value::Object(labels)) => labels,
             Some(_) => {
-                self.reject("/labels", "must be an object");
+                self.reject(&pointer(&[object]), "must be an object");
                 return changes;
             }
         };
         if labels.len() > LABELS_MAX {
             let detail = format!("has {} labels: expected at most {LABELS_MAX}", labels.len());
-            self.reject("/labels", detail);
+            self.reject(&pointer(&[object]), detail);
             return changes;
         }
         for (name, value) in labels {
-            let field = pointer(&["labels", &name]);
+            let field = pointer(&[object, &name]);
             if !is_label_name(&name) {
                 let detail = format!(
                     "a label's name has 1 to {LABEL_NAME_BYTES_MAX} characters of A-Z a-z 0-9 \

@@ -8,7 +8,7 @@ use nbd_service::stderr;
 
 use super::look_up;
 use crate::api::{Client, ListScope, requests};
-use crate::failure::{Failure, NOT_FOUND};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::output::{CommandContext, check_complete, terminal};
 use crate::snapshot_name::split;
 use crate::{human, shell};
@@ -32,6 +32,7 @@ Examples:
   nbdctl snapshot rm vol1 monday tuesday --yes
   nbdctl snapshot rm vol1@monday --force         # disconnects its clients
   nbdctl snapshot rm base@v1 --when-unused       # although it has clones
+  nbdctl snapshot rm --group 5f0c9a7e21d4b386
 
 Without these options, a snapshot with attached clients or with clones is not deleted, and the exit
 code is 3. The last complete round of a standby needs --force too. The space of a deleted snapshot
@@ -58,6 +59,20 @@ pub(super) fn named(
         delete(&context.client, &look_up(&context.client, split(export)?)?, flags)?;
         context.out.print_message(&format!("{} deleted", human::name(export)))
     })
+}
+
+/// Deletes the snapshots of a group, or none if one is in use.
+pub(super) fn group(mut context: CommandContext, id: &str, flags: &Flags) -> Result<(), Failure> {
+    let snapshots = context.client.ask(&requests::snapshot_group(id))?.snapshots;
+    let exports: Vec<_> = snapshots.into_iter().map(|it| it.export).collect();
+    confirm_removal(&exports, flags.yes)?;
+    let request = requests::delete_snapshot_group(id);
+    let result = context.client.send(&request.force(flags.force).when_unused(flags.when_unused));
+    // The usual hints would take the id for the name of a volume.
+    let hint = "--force disconnects clients; --when-unused frees a snapshot with its last clone";
+    result.map_err(|it| if it.code() == CONFLICT { it.without_notes().hint(hint) } else { it })?;
+    let mut lines = exports.iter().map(|export| format!("{} deleted", human::name(export)));
+    lines.try_for_each(|line| context.out.print_message(&line))
 }
 
 /// Deletes the snapshots that `volume` has now, and continues after a failure.
