@@ -30,7 +30,7 @@ pub(crate) fn volume(text: &str) -> Value {
 fn snapshot(text: &str) -> nbd_api::Snapshot {
     let value = json!({"id": "0000000000000002", "name": text, "volume": text, "export": text,
         "shard": 0, "size": 1 << 30, "labels": {}, "automatic": false, "sessions": 1,
-        "clone_count": 1, "clones": [text]});
+        "clone_count": 1, "clones": [text], "group": text});
     from_value(value).unwrap()
 }
 
@@ -200,6 +200,12 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             events: vec![event(text)],
             nbd: Default::default(),
             activity: None,
+        },
+        &SnapshotGroupPage {
+            frame: frame(),
+            group: from_value(json!({"id": text, "name": text, "volume_count": 2,
+                "complete": false, "snapshots": [snapshot(text)]}))
+            .unwrap(),
         },
         &ClientsPage {
             frame: frame(),

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod console;
+mod groups;
 mod quotas;
 mod restore;
 mod tokens;

@@ -7,6 +7,7 @@ mod clones;
 mod commands;
 mod copy;
 mod counters;
+mod groups;
 mod interop;
 mod redirects;
 mod replication;

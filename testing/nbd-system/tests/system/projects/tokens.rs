@@ -34,6 +34,8 @@ fn walk(site: &Site, snapshot: &str, session: &str, deleted: &str) -> Vec<String
                 // The flatten of a missing volume has ended.
                 (_, Some("getOperation" | "watchOperation")) => 200,
                 (_, Some("cancelOperation")) => 409,
+                // The example names a volume outside the project.
+                (_, Some("createSnapshotGroup")) => 404,
                 _ if route.contains('{') => 404,
                 _ => 200,
             };

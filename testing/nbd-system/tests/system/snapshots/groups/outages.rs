@@ -1,0 +1,68 @@
+//! Groups with a shard that is down, full or recovered.
+
+use std::process::Command;
+
+use nbd_testkit::{nbdctl, wait_for, wait_until};
+use serde_json::json;
+
+use super::Site;
+use crate::up::support::exits;
+
+#[test]
+fn a_silent_shard_is_named_and_changes_nothing() {
+    let mut site = Site::start();
+    let id = site.take("old DATA LOG");
+    site.cluster.at_mut(1).kill_9();
+    for line in ["group s DATA LOG", "group s --selector app=shop", &format!("rm --group {id}")] {
+        site.shows(&format!("snapshot {line}"), 4, "shard 1 does not answer");
+    }
+    let page = site.get("").json();
+    assert_eq!(json!([page["missing_shards"], page["items"][0]["complete"]]), json!([[1], false]));
+    site.take("s DATA");
+    site.cluster.at_mut(1).start();
+    wait_until("the shard", || site.get(&format!("/{id}")).status == 200);
+    site.assert_snapshots("DATA@old DATA@s LOG@old");
+}
+
+#[test]
+fn a_full_disk_fails_the_whole_group() {
+    let mut site = Site::start();
+    let node = site.cluster.at_mut(1);
+    node.terminate();
+    node.set_argument("--capacity=64MiB");
+    node.set_argument("--space-reserve=16MiB");
+    node.start();
+    site.run("volume grow LOG 1GiB");
+    let (mut client, chunk) = (site.attach("LOG"), vec![1; 64 << 10]);
+    assert!((0..2048).any(|number| client.write(number << 16, &chunk).is_err()));
+    site.shows("snapshot group s DATA LOG", 3, "disk");
+    site.assert_snapshots("");
+    site.take("s DATA");
+}
+
+#[test]
+fn a_recovery_from_an_older_copy_leaves_an_incomplete_group() {
+    let mut site = Site::start();
+    let kept = site.take("kept DATA LOG");
+    let copy = site.cluster.directory().join("copy");
+    let node = site.cluster.at_mut(1);
+    node.terminate();
+    exits(Command::new("cp").arg("-a").arg(node.data_directory()).arg(&copy), 0);
+    node.start();
+    let lost = site.take("lost DATA LOG");
+
+    site.cluster.at_mut(1).kill_9();
+    let mut recover = nbdctl();
+    recover.args(["recover", "--yes", "--cluster"]).arg(site.cluster.cluster_file());
+    exits(recover.arg("--data-dir").arg(&copy), 0);
+    site.cluster.at_mut(1).set_data_directory(&copy);
+    site.cluster.at_mut(1).start();
+    let is_complete = |id: String| {
+        wait_for("the shard", || {
+            let answer = site.get(&format!("/{id}"));
+            answer.json()["complete"].as_bool().ok_or(answer.body)
+        })
+    };
+    assert_eq!([kept, lost].map(is_complete), [true, false]);
+    site.take("later DATA LOG");
+}
