@@ -142,7 +142,7 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
         deleted[field] = json!("2026-01-31T13:00:00Z");
     }
     let owned = || text.to_owned();
-    let pages: [&dyn ToString; 13] = [
+    let pages: [&dyn ToString; 14] = [
         &AccessPage { frame: frame(), lists: Some(access(text)) },
         &HistoryPage {
             frame: frame(),

@@ -22,8 +22,8 @@ use crate::limits::{GROUP_EXTRA_TIME, OVERVIEW_DEADLINE};
 use crate::overview::fan_out;
 use crate::paging::{cursor, merge_shards};
 
-/// The most snapshots that a shard returns at a time.
-const PAGE_SNAPSHOTS: usize = 1000;
+/// The most items that a shard returns at a time.
+const PAGE_ITEMS: u32 = 1000;
 
 /// The shard of each volume, by the volume's id.
 type Volumes = BTreeMap<u64, ShardId>;
@@ -117,12 +117,13 @@ pub(crate) async fn delete(
     id: &str,
     request: v1::DeleteSnapshotRequest,
 ) -> Result<(), ErrorResponse> {
-    let deadline = api.deadline();
     let members = members(api, id).await?;
-    let places = Vec::from_iter(members.iter().map(|(&snapshot, (shard, _))| (*shard, snapshot)));
-    let group = view(api, members).ok_or_else(|| unknown(id))?;
-    check_unused(&group, &request)?;
-    let results = fan_out(places, |(shard, snapshot)| {
+    let group = view(api, members.clone()).ok_or_else(|| unknown(id))?;
+    let deadline = api.deadline();
+    for found in members.values() {
+        check_unused(api, found, &request, deadline).await?;
+    }
+    let results = fan_out(members, |(snapshot, (shard, _))| {
         let cluster = api.cluster.clone();
         let request = v1::DeleteSnapshotRequest { snapshot, ..request.clone() };
         async move { cluster.delete_snapshot(shard, deadline.left(), request).await.err() }
@@ -226,8 +227,8 @@ async fn scan(
             let page = fetch(api.cluster.clone(), route, api.list_deadline(), request);
             async move { if is_silent { Ok((Vec::new(), false)) } else { page.await } }
         };
-        let page =
-            merge_shards(&api.cluster, None, PAGE_SNAPSHOTS, after, Position::of, next).await?;
+        let page = merge_shards(&api.cluster, None, PAGE_ITEMS as usize, after, Position::of, next)
+            .await?;
         require_any_shard(page.asked, &page.missing)?;
         after = page.items.last().filter(|_| page.more).map(Position::of);
         page.items.into_iter().for_each(&mut each);
@@ -239,19 +240,40 @@ async fn scan(
 }
 
 /// Refuses before the first deletion, so that a snapshot in use does not cost the others.
-fn check_unused(group: &SnapshotGroup, flags: &v1::DeleteSnapshotRequest) -> Result<(), CallError> {
-    for snapshot in &group.snapshots {
-        let (conflict, users) = if snapshot.sessions > 0 && !flags.force {
-            (Conflict::SnapshotAttached, "clients are attached to")
-        } else if snapshot.clone_count > 0 && !flags.when_unused {
-            (Conflict::HasClones, "clones need")
-        } else {
-            continue;
-        };
-        let message = format!("nothing was deleted, because {users} {:?}", snapshot.export);
-        return Err(CallError::Conflict { message, conflict });
+async fn check_unused(
+    api: &Scope,
+    found @ (_, snapshot): &Found,
+    flags: &v1::DeleteSnapshotRequest,
+    deadline: Deadline,
+) -> Result<(), CallError> {
+    let (conflict, users) = if !flags.force && has_clients(api, found, deadline).await? {
+        (Conflict::SnapshotAttached, "clients are attached to")
+    } else if !flags.when_unused && snapshot.clone_count > 0 {
+        (Conflict::HasClones, "clones need")
+    } else {
+        return Ok(());
+    };
+    let export = format!("{}@{}", snapshot.volume_name, snapshot.name);
+    let message = format!("nothing was deleted, because {users} {export:?}");
+    Err(CallError::Conflict { message, conflict })
+}
+
+/// A lost session does not prevent a deletion.
+async fn has_clients(
+    api: &Scope,
+    (shard, snapshot): &Found,
+    deadline: Deadline,
+) -> Result<bool, CallError> {
+    if snapshot.sessions == 0 {
+        return Ok(false);
     }
-    Ok(())
+    let request =
+        v1::ListSessionsRequest { volume: snapshot.id, limit: PAGE_ITEMS, ..Default::default() };
+    match api.cluster.list_sessions(*shard, deadline.left(), request).await {
+        Ok((_, reply)) => Ok(reply.sessions.iter().any(|it| it.lost_expires_in_ms.is_none())),
+        Err(CallError::NotFound { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 fn is_complete(members: &Members) -> bool {

@@ -34,7 +34,11 @@ fn named(text: &str) -> String {
 
 impl Site {
     fn start() -> Self {
-        let mut cluster = builder().start();
+        Self::start_as(builder())
+    }
+
+    fn start_as(builder: ClusterBuilder) -> Self {
+        let mut cluster = builder.start();
         cluster.wait_for_map();
         Self::of(Operator::of(&cluster), cluster)
     }

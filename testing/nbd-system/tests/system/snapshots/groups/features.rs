@@ -15,7 +15,7 @@ fn clients_of_each_kind_only_pause() {
     let mut clients = [single(&splice, "DATA"), single(site.cluster.at(0), "LOG")];
     site.take_while_writing("single", &mut clients);
     for (volume, client) in ["DATA", "LOG"].into_iter().zip(&mut clients) {
-        site.run(&format!("volume fence {volume} --yes"));
+        site.run(&format!("volume fence {volume}"));
         client.write(0, &[1]).unwrap_err();
     }
     site.run("volume set LOG --iops 100");

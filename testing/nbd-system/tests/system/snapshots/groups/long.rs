@@ -5,6 +5,7 @@ use nbd_testkit::{binary, require_tools, tools, without_settings};
 use serde_json::json;
 
 use super::{Site, builder, named};
+use crate::control::api::control;
 use crate::up::support::exits;
 use crate::views::Operator;
 
@@ -29,7 +30,7 @@ fn groups_need_their_format_level_and_old_programs_see_ordinary_snapshots() {
     }
     cluster.wait_until_serving();
     cluster.wait_for_map();
-    let mut site = Site::of(Operator::of(&cluster), cluster);
+    let mut site = Site::of(Operator(control(&cluster)), cluster);
     site.run("snapshot create LOG alone");
     let assert_refused = |site: &Site| {
         site.shows("snapshot group s DATA LOG", 3, "nbdctl cluster upgrade");
@@ -54,7 +55,10 @@ fn groups_need_their_format_level_and_old_programs_see_ordinary_snapshots() {
     site.take_while_writing("s", &mut ["DATA", "LOG"].map(|it| old.connect(&named(it)).unwrap()));
     let server = format!("--server=http://127.0.0.1:{}", site.operator.0.http_address().1);
     for words in [&["snapshot", "list"][..], &["events"]] {
-        exits(without_settings(&old_nbdctl).args(words).arg(&server), 0);
+        exits(
+            without_settings(&old_nbdctl).env("NO_PROXY", "127.0.0.1").args(words).arg(&server),
+            0,
+        );
     }
 
     site.operator.0.terminate();

@@ -1,11 +1,13 @@
 //! Groups with a shard that is down, full or recovered.
 
+use std::fs;
 use std::process::Command;
 
 use nbd_testkit::{nbdctl, wait_for, wait_until};
 use serde_json::json;
 
-use super::Site;
+use super::{Site, builder};
+use crate::control::api::control;
 use crate::up::support::exits;
 
 #[test]
@@ -40,29 +42,54 @@ fn a_full_disk_fails_the_whole_group() {
     site.take("s DATA");
 }
 
-#[test]
-fn a_recovery_from_an_older_copy_leaves_an_incomplete_group() {
-    let mut site = Site::start();
+/// Takes two groups, and stops all nodes. Node `b` is left with a copy from before the second one.
+fn with_older_copy(shards: &[&[&str]]) -> (Site, [String; 2]) {
+    let mut site = Site::start_as(builder().shards(shards));
     let kept = site.take("kept DATA LOG");
     let copy = site.cluster.directory().join("copy");
     let node = site.cluster.at_mut(1);
-    node.terminate();
+    node.kill_9();
     exits(Command::new("cp").arg("-a").arg(node.data_directory()).arg(&copy), 0);
     node.start();
     let lost = site.take("lost DATA LOG");
-
-    site.cluster.at_mut(1).kill_9();
-    let mut recover = nbdctl();
-    recover.args(["recover", "--yes", "--cluster"]).arg(site.cluster.cluster_file());
-    exits(recover.arg("--data-dir").arg(&copy), 0);
+    site.cluster.nodes().iter_mut().for_each(|node| node.kill_9());
     site.cluster.at_mut(1).set_data_directory(&copy);
-    site.cluster.at_mut(1).start();
+    (site, [kept, lost])
+}
+
+fn assert_second_is_incomplete(mut site: Site, groups: [String; 2]) {
+    (0..2).for_each(|index| site.cluster.at_mut(index).spawn());
+    (0..2).for_each(|index| site.cluster.at_mut(index).wait_ready());
+    site.operator.0 = control(&site.cluster);
     let is_complete = |id: String| {
-        wait_for("the shard", || {
+        wait_for("the shards", || {
             let answer = site.get(&format!("/{id}"));
             answer.json()["complete"].as_bool().ok_or(answer.body)
         })
     };
-    assert_eq!([kept, lost].map(is_complete), [true, false]);
+    assert_eq!(groups.map(is_complete), [true, false]);
     site.take("later DATA LOG");
+}
+
+#[test]
+fn a_recovery_can_leave_an_incomplete_group() {
+    let (site, groups) = with_older_copy(&[&["a"], &["b", "c"]]);
+    let mut recover = nbdctl();
+    recover.args(["recover", "--yes", "--cluster"]).arg(site.cluster.cluster_file());
+    exits(recover.arg("--data-dir").arg(site.cluster.at(1).data_directory()), 0);
+    assert_second_is_incomplete(site, groups);
+}
+
+#[test]
+fn a_restored_copy_can_have_an_incomplete_group() {
+    let (mut site, groups) = with_older_copy(&[&["a"], &["b"]]);
+    let id = String::from_utf8(exits(nbdctl().args(["cluster", "new-id"]), 0).0).unwrap();
+    let id = id.trim();
+    for node in site.cluster.nodes() {
+        let words = ["cluster", "set-id", "--id", id, "--data-dir"];
+        exits(nbdctl().args(words).arg(node.data_directory()), 0);
+    }
+    let text = fs::read_to_string(site.cluster.cluster_file()).unwrap();
+    fs::write(site.cluster.cluster_file(), format!("cluster_id = \"{id}\"\n{text}")).unwrap();
+    assert_second_is_incomplete(site, groups);
 }
