@@ -14,7 +14,6 @@
 //! [`growth`] measures a join and a repair, and [`scale`] what more nodes gain.
 //! [`pgbench`] runs a database through a real kernel, and [`encryption`] encrypted claims.
 //! [`groups`] checks the bounds of snapshot groups.
-//! [`pgbench`] runs a database through a real kernel.
 //! [`migration`] checks the bounds of a live migration.
 
 mod backup;
