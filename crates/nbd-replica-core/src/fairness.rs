@@ -2,11 +2,13 @@
 //!
 //! - `turns`: a queue with deficit round robin, for volumes, the log thread and peers. Pure.
 //! - `shares`: decides when a leader admits a mutation. Pure.
-//! - `admission`: makes the node's mutations wait for that decision.
+//! - `holds`: the volumes whose mutations wait for a group of snapshots. Pure.
+//! - `admission`: makes the node's mutations wait for both.
 //! - `buckets`: the token buckets of a volume's limits. Pure.
 
 mod admission;
 mod buckets;
+mod holds;
 mod shares;
 mod turns;
 

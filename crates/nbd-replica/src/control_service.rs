@@ -11,6 +11,7 @@ mod changes;
 mod check;
 mod clones;
 mod fills;
+mod groups;
 mod leader;
 mod limits;
 mod moved;
@@ -41,8 +42,11 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use self::leader::ControlLeader;
+pub(crate) use self::leader::{encode_error, quote, refused, run_error};
 use self::moved::Subject;
+pub(crate) use self::snapshots::view as snapshot_view;
 use crate::balancer_reports::BalancerReports;
+use crate::cuts::Coordinator;
 use crate::diagnostics::Diagnostics;
 use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::cluster_id::FIRST_SHARD;
@@ -61,6 +65,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct ControlParts {
     pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) shards: Replicas,
+    pub(crate) coordinator: Coordinator,
     pub(crate) meter: UsageMeter,
     pub(crate) disk_id: u64,
     /// As found at the start. `None` if unknown.
@@ -377,6 +382,27 @@ impl Control for ControlService {
         let subject = Subject::change().id(request.get_ref().volume);
         at_leader!(self, request, create_snapshot, subject, |leader, message, _shard| {
             leader.create_snapshot(message).await?
+        })
+    }
+
+    async fn create_snapshot_group(
+        &self,
+        request: Request<v1::CreateSnapshotGroupRequest>,
+    ) -> Result<Response<v1::CreateSnapshotGroupReply>, Status> {
+        // A cut follows each of its volumes through splits by itself.
+        let subject = Subject::change();
+        at_leader!(self, request, create_snapshot_group, subject, |leader, message, _shard| {
+            leader.create_snapshot_group(&self.parts.coordinator, message).await?
+        })
+    }
+
+    async fn step_cut(
+        &self,
+        request: Request<v1::StepCutRequest>,
+    ) -> Result<Response<v1::StepCutReply>, Status> {
+        let subject = Subject::change();
+        at_leader!(self, request, step_cut, subject, |leader, message, _shard| {
+            leader.step_cut(&self.parts.identity.node, &message).await?
         })
     }
 

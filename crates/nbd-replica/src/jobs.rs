@@ -7,9 +7,11 @@
 //! - [`schedules`]: takes and deletes automatic snapshots.
 //! - [`purge`]: frees deleted volumes.
 //! - [`redirects`]: cleans up unfinished clones and the redirects of deleted ones.
+//! - [`pending_snapshots`]: confirms or discards the snapshots of unfinished groups.
 
 mod expiry;
 pub(crate) mod flatten;
+mod pending_snapshots;
 mod purge;
 mod redirects;
 mod schedules;
@@ -25,6 +27,7 @@ use tokio_util::task::TaskTracker;
 pub(crate) use self::expiry::close_lost;
 use self::redirects::RedirectKeeper;
 use crate::config::SnapshotsWhenFull;
+use crate::cuts::Leaders;
 use crate::history::History;
 
 /// What the jobs need besides their shard.
@@ -33,6 +36,7 @@ pub(crate) struct JobParts {
     pub(crate) when_full: SnapshotsWhenFull,
     pub(crate) cluster: KnownCluster,
     pub(crate) addresses: Addresses,
+    pub(crate) leaders: Leaders,
     /// The tasks of the node's services, which stop after the groups.
     pub(crate) services: TaskTracker,
     /// Stops the tasks of `services`.
@@ -42,13 +46,14 @@ pub(crate) struct JobParts {
 /// Starts all jobs of `shard`. [`redirects`] stops with the node's services. The other jobs stop
 /// when the shutdown begins. All stop when the replica ends.
 pub(crate) fn start(shard: &HostedShard, parts: JobParts) {
-    let JobParts { history, when_full, cluster, addresses, services, stop } = parts;
+    let JobParts { history, when_full, cluster, addresses, leaders, services, stop } = parts;
     let shutdown = &shard.hosting.shutdown;
     shutdown.spawn(flatten::run(shard.clone()));
     shutdown.spawn(expiry::run(shard.clone()));
     shutdown.spawn(writers::run(shard.clone()));
     shutdown.spawn(purge::run(shard.clone(), history.clone()));
     shutdown.spawn(schedules::run(shard.clone(), when_full, history.clone()));
+    shutdown.spawn(pending_snapshots::run(shard.clone(), leaders));
     let keeper = RedirectKeeper::new(shard.clone(), history, cluster, addresses);
     let redirects = async move { _ = stop.run_until_cancelled(keeper.run()).await };
     tasks::spawn(services.track_future(redirects));

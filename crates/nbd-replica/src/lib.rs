@@ -15,7 +15,8 @@
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `jobs` | the leader's background work: schedules, flattens, redirects, timeouts |
 //! | `control_service` | the gRPC service behind the control API |
-//! | `other_shards` | asks other leaders what counts towards the quota of a project |
+//! | `cuts` | takes snapshots of several volumes at one instant |
+//! | `other_shards` | calls the leaders of other shards, for quotas and cuts |
 //! | `history` | events and samples for operators |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
 //! | `copy_ages` | the ages of backups and standby copies, for health and metrics |
@@ -29,6 +30,7 @@ mod balancer_reports;
 pub mod config;
 mod control_service;
 mod copy_ages;
+mod cuts;
 mod diagnostics;
 mod gauges;
 mod history;

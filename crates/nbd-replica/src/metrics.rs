@@ -31,6 +31,9 @@
 //! | `snapshots_automatic_deleted_total` | `shard`, `reason` | deleted for `retention` or `space` |
 //! | `snapshots_automatic_failed_total` | `shard` | attempts that took no snapshot |
 //! | `snapshots_automatic_overdue` | `shard` | volumes that lack their scheduled snapshot |
+//! | `snapshot_group_attempts_total` | `result` | attempts to take a group: `passed` or `failed` |
+//! | `snapshot_group_holds_expired_total` | | pauses of writes that only their timer ended |
+//! | `snapshot_group_settled_total` | `result` | pending snapshots: `confirmed` or `discarded` |
 //! | `volume_copies_age_seconds` | `shard`, `kind` | highest age of a last `backup` or `mirror` |
 //! | `volume_copies_overdue` | `shard`, `kind` | volumes whose last copy is too old |
 //! | `raft_member_alive` | `shard`, `member` | 1 if it responded within an election timeout |
@@ -87,6 +90,9 @@ pub(crate) fn describe() {
         ("snapshots_automatic_taken_total", "Snapshots that schedules took."),
         ("snapshots_automatic_deleted_total", "Automatic snapshots that the leader deleted."),
         ("snapshots_automatic_failed_total", "Failed attempts to take an automatic snapshot."),
+        ("snapshot_group_attempts_total", "Attempts to take a group of snapshots."),
+        ("snapshot_group_holds_expired_total", "Pauses of writes that only their timer ended."),
+        ("snapshot_group_settled_total", "Snapshots of unfinished groups that a leader settled."),
         ("raft_dropped_messages_total", "Messages dropped because a queue was full."),
         ("raft_sent_messages_total", "Raft messages sent to a peer."),
         ("raft_sent_bytes_total", "Bytes of Raft messages sent to a peer."),

@@ -1,4 +1,4 @@
-//! Asks the leaders of other shards what counts towards the quota of a project.
+//! Calls the leaders of other shards: for the quota of a project, and for groups of snapshots.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,9 +12,10 @@ use nbd_rpc::{BoxFuture, Channels, KnownCluster, origin_from_wire, v1};
 use nbd_service::tasks::TaskSet;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
 
 /// After this time without an answer, the next node is asked too.
-const HEDGE_DELAY: Duration = Duration::from_millis(150);
+pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(150);
 
 /// The pause after all nodes of a shard were asked.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
@@ -43,24 +44,33 @@ impl ShardCaller {
         nodes
     }
 
-    async fn ask(&self, shard: ShardId, project: &str) -> ProjectPart {
-        let cluster = self.cluster.label(shard);
-        let target = Some(v1::ShardTarget { cluster, shard: shard.0, ..Default::default() });
-        let request = v1::GetProjectRequest { target, project: project.to_owned() };
+    /// The next call to `shard` goes to `node` first.
+    pub(crate) fn prefer(&self, shard: ShardId, node: NodeName) {
+        self.preferred.lock().insert(shard, node);
+    }
+
+    pub(crate) fn target(&self, shard: ShardId) -> v1::ShardTarget {
+        v1::ShardTarget { cluster: self.cluster.label(shard), shard: shard.0, ..Default::default() }
+    }
+
+    /// Makes `call` at the nodes of `shard` in turn, until one has a result. Has no timeout.
+    pub(crate) async fn call<T: Send + 'static, F: Future<Output = Option<T>> + Send + 'static>(
+        &self,
+        shard: ShardId,
+        hedge_delay: Duration,
+        call: impl Fn(ControlClient<Channel>) -> F,
+    ) -> T {
         let mut calls = TaskSet::new();
         loop {
             for node in self.nodes(shard) {
                 let Some(addresses) = self.addresses.of(&node) else { continue };
                 let Ok(channel) = self.channels.to(Some(&node), &addresses.grpc) else { continue };
-                let (mut client, request) = (ControlClient::new(channel), request.clone());
-                calls.spawn(async move {
-                    let reply = client.get_project(request).await.ok()?;
-                    Some((node, part_from_wire(reply.into_inner())?))
-                });
-                let answer = timeout(HEDGE_DELAY, calls.join_next()).await;
-                if let Ok(Some(Ok(Some((node, part))))) = answer {
-                    self.preferred.lock().insert(shard, node);
-                    return part;
+                let attempt = call(ControlClient::new(channel));
+                calls.spawn(async move { Some((node, attempt.await?)) });
+                let answer = timeout(hedge_delay, calls.join_next()).await;
+                if let Ok(Some(Ok(Some((node, result))))) = answer {
+                    self.prefer(shard, node);
+                    return result;
                 }
             }
             sleep(ROUND_PAUSE).await;
@@ -70,7 +80,11 @@ impl ShardCaller {
 
 impl OtherShards for ShardCaller {
     fn project_part<'a>(&'a self, shard: ShardId, project: &'a str) -> BoxFuture<'a, ProjectPart> {
-        Box::pin(self.ask(shard, project))
+        Box::pin(self.call(shard, HEDGE_DELAY, move |mut client| {
+            let target = Some(self.target(shard));
+            let request = v1::GetProjectRequest { target, project: project.to_owned() };
+            async move { part_from_wire(client.get_project(request).await.ok()?.into_inner()) }
+        }))
     }
 }
 

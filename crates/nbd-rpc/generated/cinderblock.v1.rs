@@ -3042,6 +3042,410 @@ impl FillKind {
         }
     }
 }
+/// The read-only state of a volume at one entry of the log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeSnapshot {
+    /// From the same counter as the ids of volumes. Never reused.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Unique among the snapshots of the volume.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub volume: u64,
+    #[prost(string, tag = "4")]
+    pub volume_name: ::prost::alloc::string::String,
+    /// The size that the volume had, in bytes.
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    #[prost(map = "string, string", tag = "6")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Creation time; 0 if unknown.
+    #[prost(uint64, tag = "7")]
+    pub created_ms: u64,
+    /// The volume's schedule took the snapshot, and will delete it.
+    #[prost(bool, tag = "8")]
+    pub automatic: bool,
+    /// Number of sessions, attached or not.
+    #[prost(uint32, tag = "9")]
+    pub sessions: u32,
+    /// The names of the other volumes that need the snapshot, oldest first. At most 10.
+    #[prost(string, repeated, tag = "10")]
+    pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Number of all such volumes.
+    #[prost(uint32, tag = "11")]
+    pub clone_count: u32,
+    /// The ID of the snapshot's group; 0 if the snapshot was taken alone.
+    #[prost(fixed64, tag = "12")]
+    pub group: u64,
+    /// The number of snapshots with which the group was taken.
+    #[prost(uint32, tag = "13")]
+    pub group_size: u32,
+}
+/// What the snapshots of a volume amount to.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotUse {
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// Bytes in the data file that only the snapshots occupy, as of the last checkpoint.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The part of `bytes` in hidden snapshots of deleted volumes. It counts for only one clone.
+    #[prost(uint64, tag = "3")]
+    pub inherited_bytes: u64,
+    /// The number of the volume's own hidden snapshots. They are not part of `count`.
+    #[prost(uint32, tag = "4")]
+    pub hidden: u32,
+}
+/// Volumes that lack the snapshot that their schedule asks for, all for the same reason.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OverdueSchedules {
+    /// The name of the oldest of the volumes.
+    #[prost(string, tag = "1")]
+    pub first: ::prost::alloc::string::String,
+    /// The number of all of them.
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+    /// The cause and its remedy.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// 1 to 128 characters of A-Z a-z 0-9 . _ : -
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The user has chosen no name. If `name` is in use, the snapshot gets a suffix such as "-2". A
+    /// retry with the same key may propose another name.
+    #[prost(bool, tag = "4")]
+    pub name_is_proposal: bool,
+    #[prost(map = "string, string", tag = "5")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Idempotency key of 1 to 255 bytes, which identifies retries. Empty means no key.
+    #[prost(string, tag = "6")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub now_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateSnapshotReply {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: ::core::option::Option<VolumeSnapshot>,
+    /// An earlier call with the same key took the snapshot.
+    #[prost(bool, tag = "2")]
+    pub repeated: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetSnapshotReply {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: ::core::option::Option<VolumeSnapshot>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListSnapshotsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Only snapshots of this volume; 0 means all volumes.
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// If not empty, only snapshots with this name.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Only snapshots with all of these labels.
+    #[prost(map = "string, string", tag = "4")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The page starts after this position. Absent for the first page.
+    #[prost(message, optional, tag = "5")]
+    pub after: ::core::option::Option<SnapshotPosition>,
+    /// Maximum number of snapshots in the page, 1 to 1000. A page of large records has fewer.
+    #[prost(uint32, tag = "6")]
+    pub limit: u32,
+    /// If set, only the snapshots of this group; 0 means those of all groups. Earlier releases ignore
+    /// this filter.
+    #[prost(fixed64, optional, tag = "7")]
+    pub group: ::core::option::Option<u64>,
+}
+/// A position in a list of snapshots. No snapshot needs to exist at the position.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotPosition {
+    #[prost(string, tag = "1")]
+    pub volume_name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListSnapshotsReply {
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<VolumeSnapshot>,
+    /// More snapshots follow this page.
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+    /// Labels to be set.
+    #[prost(map = "string, string", tag = "3")]
+    pub set_labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Labels to remove. Unknown names are ignored.
+    #[prost(string, repeated, tag = "4")]
+    pub remove_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateSnapshotReply {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: ::core::option::Option<VolumeSnapshot>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+    /// Deletes the snapshot even if clients are attached.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
+    /// If clones need the snapshot, hides it now and frees it with the last of them.
+    #[prost(bool, tag = "4")]
+    pub when_unused: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteSnapshotReply {
+    /// Number of sessions that the deletion ended.
+    #[prost(uint32, tag = "1")]
+    pub sessions_ended: u32,
+    /// The names of the volume and the snapshot. Earlier releases do not send them.
+    #[prost(string, tag = "2")]
+    pub volume_name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// A mirror has taken the snapshot. It takes one in each round.
+    #[prost(bool, tag = "4")]
+    pub is_of_mirror: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListChangesRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+    /// Any snapshot of the shard. It counts as zeroes past its end, or if it is absent.
+    #[prost(uint64, optional, tag = "3")]
+    pub since: ::core::option::Option<u64>,
+    /// The first byte to compare: a multiple of 64 KiB.
+    #[prost(uint64, tag = "4")]
+    pub from: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListChangesReply {
+    /// In ascending order. May be empty although more pages follow.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<ChangedRange>,
+    /// `from` for the next page. Absent on the last page.
+    #[prost(uint64, optional, tag = "2")]
+    pub next: ::core::option::Option<u64>,
+}
+/// Bytes of a snapshot that may differ from those of another one.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangedRange {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(uint64, tag = "2")]
+    pub length: u64,
+    /// The snapshot has only zeroes there.
+    #[prost(bool, tag = "3")]
+    pub is_zero: bool,
+}
+/// The last backups or standby copies of a shard's volumes, according to their labels.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CopyAges {
+    /// "backup" or "mirror".
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// The number of volumes that have such a copy.
+    #[prost(uint64, tag = "2")]
+    pub volumes: u64,
+    /// The number of volumes whose first or next copy is overdue.
+    #[prost(uint64, tag = "3")]
+    pub overdue: u64,
+    /// The lowest `taken_ms` of all volumes, or the present time.
+    #[prost(uint64, tag = "4")]
+    pub oldest_ms: u64,
+    /// At most 100 volumes: the overdue ones first, and then by age.
+    #[prost(message, repeated, tag = "5")]
+    pub listed: ::prost::alloc::vec::Vec<LastCopy>,
+    /// A volume whose first copy is overdue.
+    #[prost(string, optional, tag = "6")]
+    pub lacking: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LastCopy {
+    /// The name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The time of the copy's content.
+    #[prost(uint64, tag = "2")]
+    pub taken_ms: u64,
+    #[prost(bool, tag = "3")]
+    pub overdue: bool,
+}
+/// A volume of a group, and the shard in which the caller has found it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupVolume {
+    #[prost(uint64, tag = "1")]
+    pub volume: u64,
+    #[prost(uint32, tag = "2")]
+    pub shard: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateSnapshotGroupRequest {
+    /// The shard of the volume with the lowest id.
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// 1 to 64 different volumes, in any order.
+    #[prost(message, repeated, tag = "2")]
+    pub volumes: ::prost::alloc::vec::Vec<GroupVolume>,
+    /// The name and the labels of each snapshot.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "4")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Idempotency key of 1 to 255 bytes, which identifies retries. Empty means no key.
+    #[prost(string, tag = "5")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub now_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateSnapshotGroupReply {
+    /// The ID of the cut that has succeeded. Never 0.
+    #[prost(fixed64, tag = "1")]
+    pub group: u64,
+    /// Sorted by the id of the volume.
+    #[prost(message, repeated, tag = "2")]
+    pub snapshots: ::prost::alloc::vec::Vec<VolumeSnapshot>,
+    /// An earlier call with the same key took the group.
+    #[prost(bool, tag = "3")]
+    pub repeated: bool,
+    /// The number of cuts that the call has begun. It can be 0 if the call is repeated.
+    #[prost(uint32, tag = "4")]
+    pub attempts: u32,
+}
+/// One round of a cut, for the volumes of one shard. Commands have the encoding of the log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepCutRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// With `take`: the hold ends after this time, and at the latest after 2 s.
+    #[prost(uint32, tag = "6")]
+    pub hold_ms: u32,
+    #[prost(oneof = "step_cut_request::Call", tags = "2, 3, 4, 5")]
+    pub call: ::core::option::Option<step_cut_request::Call>,
+}
+/// Nested message and enum types in `StepCutRequest`.
+pub mod step_cut_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Call {
+        /// Asks whether this `TakeCut` could succeed. Changes nothing.
+        #[prost(bytes, tag = "2")]
+        Ask(::prost::bytes::Bytes),
+        /// Holds new mutations of the volumes, and commits this `TakeCut`.
+        #[prost(bytes, tag = "3")]
+        Take(::prost::bytes::Bytes),
+        /// Proposes this `CheckCut`, `ConfirmCut` or `DiscardCut`, and ends the hold.
+        #[prost(bytes, tag = "4")]
+        Step(::prost::bytes::Bytes),
+        #[prost(message, tag = "5")]
+        LookUp(super::CutLookUp),
+    }
+}
+/// Asks for the snapshots that 1 to 64 volumes have from a cut. The answer is never stale.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CutLookUp {
+    #[prost(fixed64, tag = "1")]
+    pub cut: u64,
+    #[prost(uint64, repeated, tag = "2")]
+    pub volumes: ::prost::alloc::vec::Vec<u64>,
+}
+/// At most one of the first three fields is set.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StepCutReply {
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<CutSnapshot>,
+    #[prost(message, repeated, tag = "2")]
+    pub moved: ::prost::alloc::vec::Vec<MovedVolume>,
+    #[prost(message, optional, tag = "3")]
+    pub refusal: ::core::option::Option<CutRefusal>,
+    /// The details of those `snapshots` that are visible.
+    #[prost(message, repeated, tag = "4")]
+    pub visible: ::prost::alloc::vec::Vec<VolumeSnapshot>,
+    /// The leader's node. The next round goes there directly.
+    #[prost(string, tag = "5")]
+    pub leader: ::prost::alloc::string::String,
+}
+/// A pending or visible snapshot of a cut.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CutSnapshot {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// The cut and the state, as the snapshot's record stores them.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub cut: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "4")]
+    pub state: u32,
+    /// Identifies the request, if that had an idempotency key.
+    #[prost(fixed64, tag = "5")]
+    pub fingerprint: u64,
+}
+/// A volume that a split has given to another shard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MovedVolume {
+    #[prost(uint64, tag = "1")]
+    pub volume: u64,
+    #[prost(message, optional, tag = "2")]
+    pub to: ::core::option::Option<ShardOrigin>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CutRefusal {
+    /// The volume that is the cause. The name is empty if the volume does not exist.
+    #[prost(uint64, tag = "1")]
+    pub volume: u64,
+    #[prost(string, tag = "2")]
+    pub volume_name: ::prost::alloc::string::String,
+    /// The code of the log's rejection. Absent if the snapshot's name is taken.
+    #[prost(uint32, optional, tag = "3")]
+    pub rejection: ::core::option::Option<u32>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetProjectRequest {
     #[prost(message, optional, tag = "1")]
@@ -3199,268 +3603,6 @@ impl RedirectStep {
             _ => None,
         }
     }
-}
-/// The read-only state of a volume at one entry of the log.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeSnapshot {
-    /// From the same counter as the ids of volumes. Never reused.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Unique among the snapshots of the volume.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "3")]
-    pub volume: u64,
-    #[prost(string, tag = "4")]
-    pub volume_name: ::prost::alloc::string::String,
-    /// The size that the volume had, in bytes.
-    #[prost(uint64, tag = "5")]
-    pub size: u64,
-    #[prost(map = "string, string", tag = "6")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// Creation time; 0 if unknown.
-    #[prost(uint64, tag = "7")]
-    pub created_ms: u64,
-    /// The volume's schedule took the snapshot, and will delete it.
-    #[prost(bool, tag = "8")]
-    pub automatic: bool,
-    /// Number of sessions, attached or not.
-    #[prost(uint32, tag = "9")]
-    pub sessions: u32,
-    /// The names of the other volumes that need the snapshot, oldest first. At most 10.
-    #[prost(string, repeated, tag = "10")]
-    pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Number of all such volumes.
-    #[prost(uint32, tag = "11")]
-    pub clone_count: u32,
-}
-/// What the snapshots of a volume amount to.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SnapshotUse {
-    #[prost(uint32, tag = "1")]
-    pub count: u32,
-    /// Bytes in the data file that only the snapshots occupy, as of the last checkpoint.
-    #[prost(uint64, tag = "2")]
-    pub bytes: u64,
-    /// The part of `bytes` in hidden snapshots of deleted volumes. It counts for only one clone.
-    #[prost(uint64, tag = "3")]
-    pub inherited_bytes: u64,
-    /// The number of the volume's own hidden snapshots. They are not part of `count`.
-    #[prost(uint32, tag = "4")]
-    pub hidden: u32,
-}
-/// Volumes that lack the snapshot that their schedule asks for, all for the same reason.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OverdueSchedules {
-    /// The name of the oldest of the volumes.
-    #[prost(string, tag = "1")]
-    pub first: ::prost::alloc::string::String,
-    /// The number of all of them.
-    #[prost(uint32, tag = "2")]
-    pub count: u32,
-    /// The cause and its remedy.
-    #[prost(string, tag = "3")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CreateSnapshotRequest {
-    #[prost(message, optional, tag = "1")]
-    pub target: ::core::option::Option<ShardTarget>,
-    #[prost(uint64, tag = "2")]
-    pub volume: u64,
-    /// 1 to 128 characters of A-Z a-z 0-9 . _ : -
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// The user has chosen no name. If `name` is in use, the snapshot gets a suffix such as "-2". A
-    /// retry with the same key may propose another name.
-    #[prost(bool, tag = "4")]
-    pub name_is_proposal: bool,
-    #[prost(map = "string, string", tag = "5")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// Idempotency key of 1 to 255 bytes, which identifies retries. Empty means no key.
-    #[prost(string, tag = "6")]
-    pub key: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "7")]
-    pub now_ms: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CreateSnapshotReply {
-    #[prost(message, optional, tag = "1")]
-    pub snapshot: ::core::option::Option<VolumeSnapshot>,
-    /// An earlier call with the same key took the snapshot.
-    #[prost(bool, tag = "2")]
-    pub repeated: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetSnapshotRequest {
-    #[prost(message, optional, tag = "1")]
-    pub target: ::core::option::Option<ShardTarget>,
-    #[prost(uint64, tag = "2")]
-    pub snapshot: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GetSnapshotReply {
-    #[prost(message, optional, tag = "1")]
-    pub snapshot: ::core::option::Option<VolumeSnapshot>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListSnapshotsRequest {
-    #[prost(message, optional, tag = "1")]
-    pub target: ::core::option::Option<ShardTarget>,
-    /// Only snapshots of this volume; 0 means all volumes.
-    #[prost(uint64, tag = "2")]
-    pub volume: u64,
-    /// If not empty, only snapshots with this name.
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// Only snapshots with all of these labels.
-    #[prost(map = "string, string", tag = "4")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The page starts after this position. Absent for the first page.
-    #[prost(message, optional, tag = "5")]
-    pub after: ::core::option::Option<SnapshotPosition>,
-    /// Maximum number of snapshots in the page, 1 to 1000. A page of large records has fewer.
-    #[prost(uint32, tag = "6")]
-    pub limit: u32,
-}
-/// A position in a list of snapshots. No snapshot needs to exist at the position.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SnapshotPosition {
-    #[prost(string, tag = "1")]
-    pub volume_name: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "2")]
-    pub snapshot: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListSnapshotsReply {
-    #[prost(message, repeated, tag = "1")]
-    pub snapshots: ::prost::alloc::vec::Vec<VolumeSnapshot>,
-    /// More snapshots follow this page.
-    #[prost(bool, tag = "2")]
-    pub more: bool,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct UpdateSnapshotRequest {
-    #[prost(message, optional, tag = "1")]
-    pub target: ::core::option::Option<ShardTarget>,
-    #[prost(uint64, tag = "2")]
-    pub snapshot: u64,
-    /// Labels to be set.
-    #[prost(map = "string, string", tag = "3")]
-    pub set_labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// Labels to remove. Unknown names are ignored.
-    #[prost(string, repeated, tag = "4")]
-    pub remove_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct UpdateSnapshotReply {
-    #[prost(message, optional, tag = "1")]
-    pub snapshot: ::core::option::Option<VolumeSnapshot>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteSnapshotRequest {
-    #[prost(message, optional, tag = "1")]
-    pub target: ::core::option::Option<ShardTarget>,
-    #[prost(uint64, tag = "2")]
-    pub snapshot: u64,
-    /// Deletes the snapshot even if clients are attached.
-    #[prost(bool, tag = "3")]
-    pub force: bool,
-    /// If clones need the snapshot, hides it now and frees it with the last of them.
-    #[prost(bool, tag = "4")]
-    pub when_unused: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteSnapshotReply {
-    /// Number of sessions that the deletion ended.
-    #[prost(uint32, tag = "1")]
-    pub sessions_ended: u32,
-    /// The names of the volume and the snapshot. Earlier releases do not send them.
-    #[prost(string, tag = "2")]
-    pub volume_name: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// A mirror has taken the snapshot. It takes one in each round.
-    #[prost(bool, tag = "4")]
-    pub is_of_mirror: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListChangesRequest {
-    #[prost(message, optional, tag = "1")]
-    pub target: ::core::option::Option<ShardTarget>,
-    #[prost(uint64, tag = "2")]
-    pub snapshot: u64,
-    /// Any snapshot of the shard. It counts as zeroes past its end, or if it is absent.
-    #[prost(uint64, optional, tag = "3")]
-    pub since: ::core::option::Option<u64>,
-    /// The first byte to compare: a multiple of 64 KiB.
-    #[prost(uint64, tag = "4")]
-    pub from: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListChangesReply {
-    /// In ascending order. May be empty although more pages follow.
-    #[prost(message, repeated, tag = "1")]
-    pub ranges: ::prost::alloc::vec::Vec<ChangedRange>,
-    /// `from` for the next page. Absent on the last page.
-    #[prost(uint64, optional, tag = "2")]
-    pub next: ::core::option::Option<u64>,
-}
-/// Bytes of a snapshot that may differ from those of another one.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChangedRange {
-    #[prost(uint64, tag = "1")]
-    pub offset: u64,
-    #[prost(uint64, tag = "2")]
-    pub length: u64,
-    /// The snapshot has only zeroes there.
-    #[prost(bool, tag = "3")]
-    pub is_zero: bool,
-}
-/// The last backups or standby copies of a shard's volumes, according to their labels.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CopyAges {
-    /// "backup" or "mirror".
-    #[prost(string, tag = "1")]
-    pub kind: ::prost::alloc::string::String,
-    /// The number of volumes that have such a copy.
-    #[prost(uint64, tag = "2")]
-    pub volumes: u64,
-    /// The number of volumes whose first or next copy is overdue.
-    #[prost(uint64, tag = "3")]
-    pub overdue: u64,
-    /// The lowest `taken_ms` of all volumes, or the present time.
-    #[prost(uint64, tag = "4")]
-    pub oldest_ms: u64,
-    /// At most 100 volumes: the overdue ones first, and then by age.
-    #[prost(message, repeated, tag = "5")]
-    pub listed: ::prost::alloc::vec::Vec<LastCopy>,
-    /// A volume whose first copy is overdue.
-    #[prost(string, optional, tag = "6")]
-    pub lacking: ::core::option::Option<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LastCopy {
-    /// The name of the volume.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// The time of the copy's content.
-    #[prost(uint64, tag = "2")]
-    pub taken_ms: u64,
-    #[prost(bool, tag = "3")]
-    pub overdue: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportTlsRequest {
@@ -4540,6 +4682,12 @@ pub struct GetNodeReply {
     /// Equal for nodes that count the same free space. 0 if unknown, or with `--capacity`.
     #[prost(fixed64, tag = "53")]
     pub disk_id: u64,
+    /// Whether dm-crypt protects the data directory. Absent if unknown, and from earlier releases.
+    #[prost(bool, optional, tag = "54")]
+    pub disk_encrypted: ::core::option::Option<bool>,
+    /// The node runs with `--require-encrypted-disk`.
+    #[prost(bool, tag = "55")]
+    pub requires_encrypted_disk: bool,
     /// As `GetMapReply.instance`, if the node obeys orders to restart. Otherwise 0.
     #[prost(fixed64, tag = "60")]
     pub restart_instance: u64,
@@ -5013,6 +5161,33 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::CreateSnapshotReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/CreateSnapshot", request)
         }
+        /// Takes snapshots of several volumes at one instant. The work continues if the caller leaves, and
+        /// a retry with the same key waits for its result.
+        pub fn create_snapshot_group(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateSnapshotGroupRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateSnapshotGroupReply>, Status>> {
+            self.call_create_snapshot_group(request.into_request())
+        }
+        fn call_create_snapshot_group(
+            &mut self,
+            request: Request<super::CreateSnapshotGroupRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateSnapshotGroupReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/CreateSnapshotGroup", request)
+        }
+        /// One round of `CreateSnapshotGroup` in one shard. Only nodes call it.
+        pub fn step_cut(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StepCutRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::StepCutReply>, Status>> {
+            self.call_step_cut(request.into_request())
+        }
+        fn call_step_cut(
+            &mut self,
+            request: Request<super::StepCutRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::StepCutReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/StepCut", request)
+        }
         /// Looks up a snapshot by id.
         pub fn get_snapshot(
             &mut self,
@@ -5431,6 +5606,19 @@ pub mod control_server {
         ) -> impl Future<
             Output = Result<Response<super::CreateSnapshotReply>, Status>,
         > + Send;
+        /// Takes snapshots of several volumes at one instant. The work continues if the caller leaves, and
+        /// a retry with the same key waits for its result.
+        fn create_snapshot_group(
+            &self,
+            request: Request<super::CreateSnapshotGroupRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::CreateSnapshotGroupReply>, Status>,
+        > + Send;
+        /// One round of `CreateSnapshotGroup` in one shard. Only nodes call it.
+        fn step_cut(
+            &self,
+            request: Request<super::StepCutRequest>,
+        ) -> impl Future<Output = Result<Response<super::StepCutReply>, Status>> + Send;
         /// Looks up a snapshot by id.
         fn get_snapshot(
             &self,
@@ -5654,6 +5842,14 @@ pub mod control_server {
             &self,
             request: Request<super::CreateSnapshotRequest>,
         ) -> Reply<'_, super::CreateSnapshotReply>;
+        fn create_snapshot_group(
+            &self,
+            request: Request<super::CreateSnapshotGroupRequest>,
+        ) -> Reply<'_, super::CreateSnapshotGroupReply>;
+        fn step_cut(
+            &self,
+            request: Request<super::StepCutRequest>,
+        ) -> Reply<'_, super::StepCutReply>;
         fn get_snapshot(
             &self,
             request: Request<super::GetSnapshotRequest>,
@@ -5831,6 +6027,18 @@ pub mod control_server {
             request: Request<super::CreateSnapshotRequest>,
         ) -> Reply<'_, super::CreateSnapshotReply> {
             Box::pin(Control::create_snapshot(self, request))
+        }
+        fn create_snapshot_group(
+            &self,
+            request: Request<super::CreateSnapshotGroupRequest>,
+        ) -> Reply<'_, super::CreateSnapshotGroupReply> {
+            Box::pin(Control::create_snapshot_group(self, request))
+        }
+        fn step_cut(
+            &self,
+            request: Request<super::StepCutRequest>,
+        ) -> Reply<'_, super::StepCutReply> {
+            Box::pin(Control::step_cut(self, request))
         }
         fn get_snapshot(
             &self,
@@ -6069,6 +6277,16 @@ pub mod control_server {
                             request,
                             |service, request| service.create_snapshot(request),
                         )
+                }
+                "/cinderblock.v1.Control/CreateSnapshotGroup" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.create_snapshot_group(request),
+                        )
+                }
+                "/cinderblock.v1.Control/StepCut" => {
+                    self.0.unary(request, |service, request| service.step_cut(request))
                 }
                 "/cinderblock.v1.Control/GetSnapshot" => {
                     self.0

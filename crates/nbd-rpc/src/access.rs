@@ -25,13 +25,14 @@ use crate::{CallRefusal, RecentWarnings};
 
 /// The roles that may call a method, or all methods of a service. The first match counts. Only
 /// nodes may call what is not listed.
-pub const RULES: [(&str, &[Role]); 27] = [
+pub const RULES: [(&str, &[Role]); 28] = [
     ("RaftTransport", &[Node]),
     ("Chunks", &[Node]),
     ("Session", FRONT_ENDS),
     ("TlsReports", FRONT_ENDS),
     // Load balancers learn the cluster ID and the number of shards from this call.
     ("Control/GetNode", &[Node, Balancer, Control, Admin]),
+    ("Control/StepCut", &[Node]),
     ("Control", MANAGERS),
     // A node makes these calls about itself, or as the leader.
     ("Admin/Formation", &[Node]),

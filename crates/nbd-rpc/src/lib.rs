@@ -17,6 +17,7 @@
 //! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
 //! - [`forward`]: calls that a node passes on to the leader.
 //! - [`redirect`]: the messages about clones whose names belong to another shard.
+//! - [`cut`]: the messages between the leaders that take a group of snapshots.
 //! - [`latency`]: the histogram from which latency percentiles are estimated.
 //! - [`outage`]: which failed attempts to log. [`RecentWarnings`]: which refusals to log.
 //! - [`shard_count`]: checks that a process has the same number of shards as the nodes.
@@ -28,6 +29,7 @@ mod client;
 mod codec;
 pub mod conflict;
 pub mod connect;
+pub mod cut;
 pub mod deliver;
 pub mod error;
 pub mod forward;

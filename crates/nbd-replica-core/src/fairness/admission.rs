@@ -2,23 +2,38 @@
 //!
 //! A mutation comes here with its disk space, so a write that waits for a full disk holds no turn.
 //! After a wait, the mutation returns to its session, which checks that the client is still there.
+//! A mutation of a held volume waits outside the shares, so it takes no turn from other volumes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nbd_front::{AttachmentEvent, ReservedMutation};
 use nbd_model::limits::BLOCK_BYTES;
-use nbd_model::{ShardId, VolumeId};
+use nbd_model::{CutId, ShardId, VolumeId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::Sender;
+use tokio::sync::watch;
 
+use super::holds::Holds;
 use super::shares::{Admitted, Demand, Shares};
 use crate::group::clock;
 
 /// The fair shares of one node. Clones share state.
 #[derive(Debug, Clone, Default)]
-pub struct Admission(Arc<Mutex<Shares<Waiter>>>);
+pub struct Admission(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    shares: Shares<Waiter>,
+    holds: Holds<(Demand, Waiter)>,
+    /// Each attached volume, with the number of its entrances.
+    attached: BTreeMap<(ShardId, VolumeId), (Unproposed, usize)>,
+}
+
+/// Has one receiver for each mutation of a volume between its admission and the group's mailbox.
+type Unproposed = watch::Sender<()>;
 
 /// Where the mutations of one attachment enter. Drop it before the receiver of its events, so that
 /// no turn stays behind in a closed channel.
@@ -28,6 +43,7 @@ pub(crate) struct Entrance {
     shard: ShardId,
     volume: VolumeId,
     answers: Sender<AttachmentEvent>,
+    unproposed: Unproposed,
     /// Mutations that have not come back from their wait. Later ones must not overtake them.
     delayed: AtomicUsize,
 }
@@ -37,12 +53,15 @@ pub(crate) struct Entrance {
 pub(crate) struct Turn {
     admission: Admission,
     admitted: Admitted,
+    /// Take this out, and drop it once the mutation is in the group's mailbox.
+    pub(crate) unproposed: Option<watch::Receiver<()>>,
 }
 
 #[derive(Debug)]
 struct Waiter {
     mutation: ReservedMutation,
     answers: Sender<AttachmentEvent>,
+    unproposed: Unproposed,
 }
 
 impl Admission {
@@ -52,15 +71,70 @@ impl Admission {
         volume: VolumeId,
         answers: Sender<AttachmentEvent>,
     ) -> Entrance {
-        Entrance { admission: self.clone(), shard, volume, answers, delayed: AtomicUsize::new(0) }
+        let mut state = self.0.lock();
+        let (unproposed, entrances) = state.attached.entry((shard, volume)).or_default();
+        *entrances += 1;
+        let (unproposed, delayed) = (unproposed.clone(), AtomicUsize::new(0));
+        Entrance { admission: self.clone(), shard, volume, answers, unproposed, delayed }
+    }
+
+    /// Whether [`Self::hold`] would succeed now.
+    pub(crate) fn may_hold(&self, shard: ShardId, volumes: &[VolumeId], cut: CutId) -> bool {
+        self.0.lock().holds.may_hold(shard, volumes, cut)
+    }
+
+    /// Admits no mutation of `volumes` until [`Self::release`]. Returns `false` and holds nothing
+    /// if another cut holds one of the volumes.
+    pub(crate) fn hold(&self, shard: ShardId, volumes: &[VolumeId], cut: CutId) -> bool {
+        let mut state = self.0.lock();
+        if !state.holds.may_hold(shard, volumes, cut) {
+            return false;
+        }
+        for &volume in volumes {
+            let waiting = state.shares.cancel(shard, volume, |_| true);
+            state.holds.begin(shard, volume, cut, waiting);
+        }
+        true
+    }
+
+    /// Waits until the admitted mutations of held `volumes` are in the group's mailbox. The mailbox
+    /// keeps its order, so a later command need not wait for their commit.
+    pub(crate) async fn all_proposed(&self, shard: ShardId, volumes: &[VolumeId]) {
+        for &volume in volumes {
+            let attached = self.0.lock().attached.get(&(shard, volume)).cloned();
+            if let Some((unproposed, _)) = attached {
+                unproposed.closed().await;
+            }
+        }
+    }
+
+    /// Ends the holds of `cut`. Returns whether it had any.
+    pub(crate) fn release(&self, shard: ShardId, cut: CutId) -> bool {
+        let (mut state, now) = (self.0.lock(), now());
+        let Some(released) = state.holds.end(shard, cut) else { return false };
+        let admit = |(demand, waiter)| {
+            let Some(admitted) = state.shares.try_admit(demand, now) else {
+                state.shares.wait(demand, waiter);
+                return None;
+            };
+            self.wake(admitted, waiter)
+        };
+        let _undelivered: Vec<_> = released.into_iter().filter_map(admit).collect();
+        drop(state);
+        true
     }
 
     /// Records a follower's log write. Its volumes use this disk too, and count as one.
     pub(crate) fn note_follower(&self, shard: ShardId, bytes: u64) {
         // Health probes and other commands without data must not slow a volume.
         if bytes >= BLOCK_BYTES {
-            self.0.lock().note(Demand { shard, volume: VolumeId(0), bytes }, now());
+            self.0.lock().shares.note(Demand { shard, volume: VolumeId(0), bytes }, now());
         }
+    }
+
+    /// The caller must have the lock, so that the next hold sees the mutation.
+    fn turn(&self, admitted: Admitted, unproposed: &Unproposed) -> Turn {
+        Turn { admission: self.clone(), admitted, unproposed: Some(unproposed.subscribe()) }
     }
 
     /// Returns a mutation to its session. If that fails, the caller must drop the result without
@@ -68,9 +142,9 @@ impl Admission {
     fn wake(
         &self,
         admitted: Admitted,
-        Waiter { mut mutation, answers }: Waiter,
+        Waiter { mut mutation, answers, unproposed }: Waiter,
     ) -> Option<AttachmentEvent> {
-        mutation.turn = Some(Box::new(Turn { admission: self.clone(), admitted }));
+        mutation.turn = Some(Box::new(self.turn(admitted, &unproposed)));
         Some(answers.try_send(AttachmentEvent::Reserved(mutation)).err()?.into_inner())
     }
 }
@@ -85,23 +159,31 @@ impl Entrance {
     ) -> Option<(ReservedMutation, Turn)> {
         let demand =
             Demand { shard: self.shard, volume: self.volume, bytes: bytes.max(BLOCK_BYTES) };
-        let mut shares = self.admission.0.lock();
-        let admitted = shares.try_admit(demand, now());
+        let mut state = self.admission.0.lock();
+        if let Some(held) = state.holds.queue(self.shard, self.volume) {
+            held.push((demand, self.delay(mutation)));
+            return None;
+        }
+        let admitted = state.shares.try_admit(demand, now());
         if let Some(admitted) = admitted
             && self.delayed.load(Ordering::Relaxed) == 0
         {
-            return Some((mutation, Turn { admission: self.admission.clone(), admitted }));
+            return Some((mutation, self.admission.turn(admitted, &self.unproposed)));
         }
-        self.delayed.fetch_add(1, Ordering::Relaxed);
-        let waiter = Waiter { mutation, answers: self.answers.clone() };
+        let waiter = self.delay(mutation);
         match admitted {
             Some(admitted) => {
-                drop(shares);
-                self.admission.wake(admitted, waiter);
+                let _undelivered = self.admission.wake(admitted, waiter);
+                drop(state);
             }
-            None => shares.wait(demand, waiter),
+            None => state.shares.wait(demand, waiter),
         }
         None
+    }
+
+    fn delay(&self, mutation: ReservedMutation) -> Waiter {
+        self.delayed.fetch_add(1, Ordering::Relaxed);
+        Waiter { mutation, answers: self.answers.clone(), unproposed: self.unproposed.clone() }
     }
 
     /// Takes the turn out of a mutation that has come back with one.
@@ -115,21 +197,30 @@ impl Entrance {
 impl Drop for Entrance {
     fn drop(&mut self) {
         let is_own = |waiter: &Waiter| waiter.answers.same_channel(&self.answers);
+        let (mut state, key) = (self.admission.0.lock(), (self.shard, self.volume));
+        let _cancelled = match state.holds.queue(self.shard, self.volume) {
+            Some(held) => held.extract_if(.., |(_, waiter)| is_own(waiter)).collect(),
+            None => state.shares.cancel(self.shard, self.volume, is_own),
+        };
+        match state.attached.get_mut(&key) {
+            Some((_, entrances)) if *entrances > 1 => *entrances -= 1,
+            _ => _ = state.attached.remove(&key),
+        }
         // The mutations release their memory and space after the lock.
-        let _cancelled = self.admission.0.lock().cancel(self.shard, self.volume, is_own);
+        drop(state);
     }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
         let (shard, now) = (self.admitted.demand.shard, now());
-        let mut shares = self.admission.0.lock();
-        shares.finish(self.admitted, now);
+        let mut state = self.admission.0.lock();
+        state.shares.finish(self.admitted, now);
         // Sending under the lock keeps the order of each session's mutations.
-        let _undelivered: Vec<_> = std::iter::from_fn(|| shares.next(shard, now))
+        let _undelivered: Vec<_> = std::iter::from_fn(|| state.shares.next(shard, now))
             .filter_map(|(admitted, waiter)| self.admission.wake(admitted, waiter))
             .collect();
-        drop(shares);
+        drop(state);
     }
 }
 

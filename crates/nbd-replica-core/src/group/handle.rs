@@ -246,6 +246,16 @@ impl GroupHandle {
         term: Option<Term>,
         command: Bytes,
     ) -> Result<Outcome, RunError> {
+        self.run_and_notify(term, command, &|| ()).await
+    }
+
+    /// Like [`Self::run_in`]. Calls `queued` as soon as no later command can overtake this one.
+    pub(crate) async fn run_and_notify(
+        &self,
+        term: Option<Term>,
+        command: Bytes,
+        queued: &(dyn Fn() + Sync),
+    ) -> Result<Outcome, RunError> {
         let header = decode_all(&command).next().and_then(Result::ok).map(|first| first.header);
         let is_too_new = || header.is_some_and(|it| !it.is_allowed_at(self.reader.format_level()));
         if is_too_new() {
@@ -262,6 +272,7 @@ impl GroupHandle {
             None => GroupRequest::Propose { command, reply },
         };
         self.send_request(request).await?;
+        queued();
         match answer.await.map_err(|_| GroupStopped)? {
             ReplicaReply::Outcome(outcome) => {
                 if let Outcome::VolumeChanged(_)

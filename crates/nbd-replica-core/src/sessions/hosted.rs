@@ -11,6 +11,7 @@
 //! - `splits`: what the leader refuses after a split.
 //! - `trim`: zeroes the partly covered blocks of a trim.
 //! - `snapshot_command`: proposes the commands that take snapshots.
+//! - `cuts`: holds writes, and takes this shard's part of a group of snapshots.
 //! - `recovered`: pauses the creation of volumes by attaches after a recovery.
 //! - `expiry`: records how long sessions have had no attachment.
 //! - `due_snapshots`: the automatic snapshots that are missing.
@@ -19,6 +20,7 @@
 
 mod attachments;
 mod credit;
+mod cuts;
 mod due_snapshots;
 mod expiry;
 mod flattens;
@@ -60,6 +62,7 @@ use crate::group::handle::{GroupHandle, ReadPermit};
 use crate::metrics::ReplyMetrics;
 
 pub use attachments::{Attachments, ShardIoTotals, ShardRecentTotals, end_attachments};
+pub use cuts::CutError;
 pub use due_snapshots::{DueSnapshots, ScheduleFailure};
 pub use expiry::{DetachedSessions, LostSession};
 pub use flattens::Flattens;

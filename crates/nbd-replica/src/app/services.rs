@@ -40,6 +40,7 @@ use crate::app::readiness::CatchUp;
 use crate::balancer_reports::BalancerReports;
 use crate::config::Config;
 use crate::control_service::{self, ControlParts};
+use crate::cuts::{Coordinator, Leaders};
 use crate::diagnostics::{self, Diagnostics};
 use crate::gauges;
 use crate::history::file::HistoryFile;
@@ -469,6 +470,7 @@ impl Services {
         self.spawn(diagnostics::watch_pending_write(Arc::clone(&writes), self.stop.clone()));
         let balancers = BalancerReports::new(self.identity.cluster.clone());
         let control = control_service::service(ControlParts {
+            coordinator: Coordinator::new(self.leaders()),
             balancers: balancers.clone(),
             restart_instance: map::restart::instance(&self.map()).unwrap_or(0),
             disk_id: config.disk_id.unwrap_or_else(|| disk_id(&config.data_dir)),
@@ -571,12 +573,17 @@ impl Services {
         service
     }
 
+    fn leaders(&self) -> Leaders {
+        Leaders::new(self.replicas.clone(), self.identity.cluster.clone(), self.addresses())
+    }
+
     pub(super) fn job_parts(&self, config: &Config) -> JobParts {
         JobParts {
             history: self.history(),
             when_full: config.tuning.snapshots_when_full,
             cluster: self.identity.cluster.clone(),
             addresses: self.addresses(),
+            leaders: self.leaders(),
             services: self.tasks.clone(),
             stop: self.stop.clone(),
         }

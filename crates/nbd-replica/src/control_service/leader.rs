@@ -54,7 +54,7 @@ pub(super) struct ControlLeader<'a> {
     pub(super) rising_to: Option<FormatLevel>,
 }
 
-pub(super) fn run_error(error: &RunError) -> Status {
+pub(crate) fn run_error(error: &RunError) -> Status {
     match error {
         RunError::NotLeader => not_leader(),
         RunError::Lost => Status::unavailable("leadership was lost meanwhile: ask again"),
@@ -75,11 +75,11 @@ pub(super) fn unexpected(outcome: &Outcome) -> Status {
 }
 
 /// Converts an encoder error. Validated arguments should never cause one.
-pub(super) fn encode_error(error: CommandError) -> Status {
+pub(crate) fn encode_error(error: CommandError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-pub(super) fn refused(
+pub(crate) fn refused(
     kind: v1::Conflict,
     volume: Option<&VolumeInfo>,
     sessions: u32,
@@ -93,7 +93,7 @@ pub(super) fn refused(
 }
 
 /// The name of a volume, for an error.
-pub(super) fn quote(name: &str) -> String {
+pub(crate) fn quote(name: &str) -> String {
     let cut = if name.chars().count() > QUOTED_CHARS_MAX { "..." } else { "" };
     format!("\"{name:.QUOTED_CHARS_MAX$}{cut}\"")
 }

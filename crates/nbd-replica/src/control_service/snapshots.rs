@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use nbd_api::CopyKind;
 use nbd_model::command::{self, NewSnapshot};
 use nbd_model::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
-use nbd_model::{FormatLevel, Labels, Outcome, Rejection, SnapshotInfo, VolumeId, VolumeInfo};
+use nbd_model::{
+    CutId, FormatLevel, Labels, Outcome, Rejection, SnapshotInfo, VolumeId, VolumeInfo,
+};
 use nbd_rpc::v1;
 use nbd_store::{ListPosition, ListQuery, ShardReader};
 use prost::Message as _;
@@ -20,6 +22,7 @@ use super::leader::{
 };
 use super::moved::split_meanwhile;
 use super::wire;
+use crate::cuts::name_reserved;
 
 /// Number of volumes that a list of snapshots copies from the shard's table at once.
 const VOLUMES_PER_STEP: usize = 256;
@@ -35,6 +38,8 @@ struct SnapshotQuery {
     /// An empty name selects all names.
     name: String,
     labels: Labels,
+    /// 0 selects the snapshots of all groups.
+    group: Option<u64>,
     after: v1::SnapshotPosition,
     limit: usize,
 }
@@ -61,7 +66,11 @@ pub(super) fn with_snapshots(reader: &ShardReader, volume: VolumeId) -> Vec<Volu
     std::iter::once(volume).chain(snapshots).collect()
 }
 
-fn view(reader: &ShardReader, volume: &VolumeInfo, info: &SnapshotInfo) -> v1::VolumeSnapshot {
+pub(crate) fn view(
+    reader: &ShardReader,
+    volume: &VolumeInfo,
+    info: &SnapshotInfo,
+) -> v1::VolumeSnapshot {
     let labels = info.labels.iter().map(|(name, value)| (name.clone(), value.clone()));
     let clones = reader.clones_of(info.id);
     v1::VolumeSnapshot {
@@ -76,6 +85,8 @@ fn view(reader: &ShardReader, volume: &VolumeInfo, info: &SnapshotInfo) -> v1::V
         sessions: count(reader.sessions_of(info.id)),
         clones: clones.iter().take(CLONES_NAMED_MAX).map(|it| it.name.to_string()).collect(),
         clone_count: count(clones.len()),
+        group: info.group_id().map_or(0, CutId::get),
+        group_size: info.group.map_or(0, |member| member.cut.size.into()),
     }
 }
 
@@ -96,8 +107,10 @@ pub(super) fn choose_name(existing: &[SnapshotInfo], key: Option<u128>, proposal
 
 impl SnapshotQuery {
     fn matches(&self, volume: &VolumeInfo, snapshot: &SnapshotInfo) -> bool {
+        let is_in = |group| snapshot.group_id().is_some_and(|id| group == 0 || group == id.get());
         (&*volume.name, snapshot.id.0) > (&*self.after.volume_name, self.after.snapshot)
             && (self.name.is_empty() || *snapshot.name == self.name)
+            && self.group.is_none_or(is_in)
             && self.labels.iter().all(|(name, value)| snapshot.labels.get(name) == Some(value))
     }
 
@@ -272,6 +285,9 @@ impl ControlLeader<'_> {
         let (snapshots, repeated) = match outcome {
             Outcome::SnapshotsCreated(snapshots) => (snapshots, false),
             Outcome::SnapshotsRepeated(snapshots) => (snapshots, true),
+            Outcome::SnapshotExists(existing) if existing.is_pending() => {
+                return Err(name_reserved(&existing.name));
+            }
             Outcome::SnapshotExists(existing) => {
                 let text = format!("the volume already has a snapshot {:?}", existing.name);
                 return Err(refused(v1::Conflict::SnapshotExists, None, 0, &text));
@@ -320,6 +336,7 @@ impl ControlLeader<'_> {
             volume: (request.volume != 0).then_some(VolumeId(request.volume)),
             name: request.name,
             labels: check::labels("labels", request.labels)?,
+            group: request.group,
             after: request.after.unwrap_or_default(),
             limit: check::limit(request.limit)?,
         };

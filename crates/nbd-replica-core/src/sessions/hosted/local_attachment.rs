@@ -236,7 +236,8 @@ impl HostedAttachment {
             Some(turn) => Some((reserved, turn)),
             None => self.entrance.enter(reserved, bytes),
         };
-        let Some((reserved, _turn)) = admitted else { return Ok(()) };
+        let Some((reserved, mut turn)) = admitted else { return Ok(()) };
+        let _until_proposed = turn.unproposed.take();
         let ReservedMutation { seq, command, share, reservation, arrived_ns, trace, .. } = reserved;
         let keeps_edges =
             || reservation.downcast_ref::<ExactReservation>().is_some_and(|it| it.keeps_edges);
@@ -246,7 +247,7 @@ impl HostedAttachment {
         let reservation = MutationReservation {
             _share: share,
             _space: reservation,
-            _turn,
+            _turn: turn,
             in_flight,
             bytes,
             trace,

@@ -77,7 +77,7 @@ impl<'a> Admitted<'a> {
         self.propose(Some(counts)).await
     }
 
-    async fn propose(self, counts: Option<CountsHeld>) -> Result<Outcome, RunError> {
+    pub(super) async fn propose(self, counts: Option<CountsHeld>) -> Result<Outcome, RunError> {
         let Self { shard, command, outcome, term, locks } = self;
         if let Some(outcome) = outcome {
             return Ok(outcome);

@@ -32,23 +32,31 @@ impl HostedShard {
         &self,
         volumes: &[VolumeId],
     ) -> Result<CountsHeld, RunError> {
-        let reader = self.group.reader();
-        let must_wait = || volumes.iter().any(|volume| reader.has_too_many_layers(*volume));
         loop {
-            while must_wait() {
-                if self.group.status().role != Role::Leader {
-                    return Err(RunError::NotLeader);
-                }
-                self.hosting.reservations.checkpoints.attempt().await;
-                if must_wait() {
-                    tokio::time::sleep(LAYERS_POLL).await;
-                }
-            }
+            self.wait_for_layers(volumes).await?;
             let held = self.group.space().snapshots.hold_counts(volumes).await;
             // Another command may have added a layer meanwhile.
-            if !must_wait() {
+            if !self.has_too_many_layers(volumes) {
                 return Ok(held);
             }
         }
+    }
+
+    /// Waits until checkpoints have made room for another snapshot of each volume.
+    pub(super) async fn wait_for_layers(&self, volumes: &[VolumeId]) -> Result<(), RunError> {
+        while self.has_too_many_layers(volumes) {
+            if self.group.status().role != Role::Leader {
+                return Err(RunError::NotLeader);
+            }
+            self.hosting.reservations.checkpoints.attempt().await;
+            if self.has_too_many_layers(volumes) {
+                tokio::time::sleep(LAYERS_POLL).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn has_too_many_layers(&self, volumes: &[VolumeId]) -> bool {
+        volumes.iter().any(|volume| self.group.reader().has_too_many_layers(*volume))
     }
 }
