@@ -6,7 +6,7 @@ use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_api::{CreateSnapshotGroup, PREFIX, Page, SnapshotGroup};
-use nbd_model::limits::{GROUP_VOLUMES_MAX, VOLUME_NAME_BYTES_MAX};
+use nbd_model::limits::{SNAPSHOT_VOLUMES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_rpc::v1;
 
 use super::input::{Body, Fields, Params, Segments};
@@ -142,8 +142,8 @@ fn volumes_error(
     if !selector.is_empty() {
         return (!volumes.is_empty()).then(|| "cannot be combined with a selector".to_owned());
     }
-    if !(1..=GROUP_VOLUMES_MAX).contains(&volumes.len()) {
-        return Some(format!("got {} names: expected 1 to {GROUP_VOLUMES_MAX}", volumes.len()));
+    if !(1..=SNAPSHOT_VOLUMES_MAX).contains(&volumes.len()) {
+        return Some(format!("got {} names: expected 1 to {SNAPSHOT_VOLUMES_MAX}", volumes.len()));
     }
     if volumes.iter().any(|name| !(1..=VOLUME_NAME_BYTES_MAX).contains(&name.len())) {
         return Some(format!("a name has 1 to {VOLUME_NAME_BYTES_MAX} bytes"));

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_api::{CreateSnapshotGroup, Labels, Page, SnapshotGroup};
-use nbd_model::limits::GROUP_VOLUMES_MAX;
+use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
 use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1::{self, Event};
 
@@ -172,9 +172,9 @@ async fn named(
 }
 
 async fn selected(api: &Scope, labels: Labels) -> Result<Volumes, ErrorResponse> {
-    let page = labelled(api, &api.prefix(), &labels, None, GROUP_VOLUMES_MAX + 1).await?;
-    if page.items.len() > GROUP_VOLUMES_MAX {
-        let detail = format!("selects more than {GROUP_VOLUMES_MAX} volumes: add a label");
+    let page = labelled(api, &api.prefix(), &labels, None, SNAPSHOT_VOLUMES_MAX + 1).await?;
+    if page.items.len() > SNAPSHOT_VOLUMES_MAX {
+        let detail = format!("selects more than {SNAPSHOT_VOLUMES_MAX} volumes: add a label");
         return Err(ErrorResponse::invalid("/selector", detail));
     }
     if let Some(&shard) = page.missing.first() {
