@@ -42,6 +42,7 @@ const TOOLS: [Tool; 22] = [
     tool("mke2fs", "e2fsprogs"),
     tool("e2fsck", "e2fsprogs"),
     tool("debugfs", "e2fsprogs"),
+    tool("cryptsetup", "cryptsetup-bin"),
     // Provides a terminal for interactive commands such as `nbdctl top`.
     tool("tmux", "tmux"),
     tool("curl", "curl"),

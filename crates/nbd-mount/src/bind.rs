@@ -105,7 +105,8 @@ pub(crate) fn bind_file(device: impl AsRef<Path>, to: &Path) -> Result<(), Error
         return Err(Error::NoDevtmpfs);
     }
     File::options().append(true).create(true).open(to).map_err(Error::file(to))?;
-    run(Command::new("mount").arg("--bind").arg(device.as_ref()).arg(to))
+    // `mount` would prefer the file in `/dev/mapper`, which udev can replace at any time.
+    run(Command::new("mount").args(["--no-canonicalize", "--bind"]).arg(device.as_ref()).arg(to))
 }
 
 fn bind_directory(from: &Path, to: &Path, options: &str) -> Result<(), Error> {

@@ -58,7 +58,9 @@ impl Mapping {
         slot: u8,
         read_only: bool,
     ) -> Result<bool, Error> {
-        self.close()?;
+        // A killed `open` can leave a mapping without a table, which sysfs does not show.
+        // Usually there is none, and this fails.
+        let _ = self.dmsetup("remove");
         let mut open = cryptsetup::command("open");
         open.args(["--type=luks2", "--allow-discards", "--header"]).arg(&header.copy.path);
         open.args(read_only.then_some("--readonly")).arg(&disk.path).arg(self.name());
@@ -87,7 +89,7 @@ impl Mapping {
             // `cryptsetup` looks at the stored header, which may be damaged or out of reach.
             Some(_) => run(cryptsetup::command("close").arg(self.name()))
                 .or_else(|error| self.dmsetup("remove").map_err(|_| error)),
-            // A killed `open` can leave a mapping without a table.
+            // A killed `open` can leave a mapping that holds the device, but is not active.
             None if self.kernel_name().is_some() => self.dmsetup("remove"),
             None => Ok(()),
         }
