@@ -26,7 +26,7 @@ pub(crate) const fn tool(binary: &'static str, package: &'static str) -> Tool {
 }
 
 /// The programs of the standard tier.
-const TOOLS: [Tool; 22] = [
+const TOOLS: [Tool; 23] = [
     tool("nbdinfo", "libnbd-bin"),
     tool("nbdcopy", "libnbd-bin"),
     // Part of libnbd-bin on bookworm and later; it mounts through fusermount3.

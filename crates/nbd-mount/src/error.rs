@@ -62,6 +62,11 @@ pub enum Error {
     NoHeader,
     #[error("the volume's LUKS2 header is refused, because {0}: restore a snapshot or a backup")]
     BadHeader(String),
+    #[error(
+        "slot {0} needs too much memory to be tested: if it has an earlier key, remove it with \
+         `cryptsetup luksKillSlot`"
+    )]
+    UntestedSlot(u8),
     #[error("with encryption, the volume needs {} MiB: grow the volume", .0 >> 20)]
     TooSmallToEncrypt(u64),
     #[error("encryption needs cryptsetup 2.4 or later: install the package cryptsetup-bin")]

@@ -41,3 +41,6 @@ pub(crate) const PREVIOUS_KEYS_MAX: usize = 8;
 /// to 1 GiB for each, which would exceed the memory limit of a driver's pod.
 pub(crate) const DERIVATION_KIB: u64 = 32 << 10;
 pub(crate) const DERIVATIONS_MAX: usize = 2;
+
+/// A `cryptsetup` that runs for this long waits for its device, and has freed that memory.
+pub(crate) const DERIVATION_TIMEOUT: Duration = Duration::from_secs(30);

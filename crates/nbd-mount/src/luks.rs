@@ -3,10 +3,12 @@
 //! - `cryptsetup`: the command lines, and the memory files that carry keys.
 //! - `header`: a checked copy of a volume's header. `slots`: finds and changes its keys.
 //! - `mapping`: the kernel's decrypted view of a device.
+//! - `permits`: limits the memory of key derivations.
 
 mod cryptsetup;
 mod header;
 mod mapping;
+mod permits;
 mod slots;
 #[cfg(test)]
 mod tests;

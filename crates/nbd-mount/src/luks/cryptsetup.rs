@@ -6,19 +6,22 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use parking_lot::{Condvar, Mutex};
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use super::permits::Permits;
 use crate::Error;
 use crate::disk::{Disk, run};
 use crate::keys::Key;
-use crate::limits::{DERIVATION_KIB, DERIVATIONS_MAX, HEADER_BYTES, SECTOR_BYTES};
+use crate::limits::{DERIVATION_KIB, DERIVATION_TIMEOUT, HEADER_BYTES, SECTOR_BYTES};
 
 pub(crate) const PROGRAM: &str = "cryptsetup";
 pub(super) const CIPHER: &str = "aes-xts-plain64";
 
 /// The exit code for a key that does not fit.
 const WRONG_KEY: i32 = 2;
+
+/// The limit protects the memory of the whole process.
+static PERMITS: Permits = Permits::new(DERIVATION_TIMEOUT);
 
 /// Checks that this machine can open encrypted volumes.
 ///
@@ -84,7 +87,7 @@ fn with_new_slot(action: &str) -> Command {
 
 pub(super) fn run_with_key(disk: &Disk, command: &mut Command, key: &Key) -> Result<(), Error> {
     let file = MemoryFile::new(&key.0)?;
-    let _permit = Permit::acquire();
+    let _permit = PERMITS.acquire();
     disk.run(command.arg("--key-file").arg(&file.path))
 }
 
@@ -109,27 +112,5 @@ impl MemoryFile {
 
     pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.file.write_all(bytes).map_err(Error::file(&self.path))
-    }
-}
-
-/// The right to run one key derivation. The limit protects the memory of the whole process.
-struct Permit;
-
-static RUNNING: Mutex<usize> = Mutex::new(0);
-static ENDED: Condvar = Condvar::new();
-
-impl Permit {
-    fn acquire() -> Self {
-        let mut running = RUNNING.lock();
-        ENDED.wait_while(&mut running, |running| *running >= DERIVATIONS_MAX);
-        *running += 1;
-        Self
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        *RUNNING.lock() -= 1;
-        ENDED.notify_one();
     }
 }

@@ -57,5 +57,8 @@ pub(super) fn change(disk: &Disk, header: &Header, keys: &Keys, fit: Fit<'_>) ->
             }
         }
     }
-    Ok(())
+    match header.slots.iter().find(|slot| slot.number != fit.slot && slot.is_costly) {
+        Some(slot) if !keys.previous.is_empty() => Err(Error::UntestedSlot(slot.number)),
+        _ => Ok(()),
+    }
 }

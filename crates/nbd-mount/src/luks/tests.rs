@@ -144,7 +144,7 @@ fn a_slot_stays_unless_the_key_opens_the_stored_header() {
 }
 
 #[test]
-fn a_costly_slot_is_tried_last() {
+fn a_costly_slot_is_tried_last_and_reported_if_untested() {
     let slots =
         [(0, true), (1, false)].map(|(number, is_costly)| header::Slot { number, is_costly });
     let header = Header { copy: cryptsetup::MemoryFile::new(&[]).unwrap(), slots: slots.into() };
@@ -155,6 +155,10 @@ fn a_costly_slot_is_tried_last() {
     };
     slots::find(&header, &keys('b', "a"), opens).unwrap_err();
     assert_eq!(tried.into_inner(), [1, 1, 0, 0]);
+
+    let ((_file, disk), keys) = (disk_of(0, 1), keys('b', "a"));
+    let fit = slots::find(&header, &keys, |_, _| Ok(true)).unwrap();
+    assert!(matches!(slots::change(&disk, &header, &keys, fit), Err(Error::UntestedSlot(0))));
 }
 
 #[test]
