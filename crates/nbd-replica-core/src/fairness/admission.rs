@@ -230,11 +230,22 @@ fn now() -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU64;
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
     use bytes::Bytes;
     use tokio::sync::mpsc;
 
     use super::*;
     use crate::limits::SHARE_WIDE_BYTES;
+
+    const SHARD: ShardId = ShardId(0);
+    const A: VolumeId = VolumeId(1);
+    const B: VolumeId = VolumeId(2);
+    const CUT: CutId = CutId(NonZeroU64::MIN);
+
+    type Events = mpsc::Receiver<AttachmentEvent>;
 
     fn enter(entrance: &Entrance, seq: u64, bytes: u64) -> Option<Turn> {
         let (command, reservation) = (Bytes::new(), Box::new(()));
@@ -264,5 +275,66 @@ mod tests {
             assert!(mutation.seq == seq && staying.take_turn(&mut mutation).is_some());
         }
         assert!(enter(&staying, 2, SHARE_WIDE_BYTES).is_some());
+    }
+
+    fn attach(admission: &Admission, volume: VolumeId) -> (Entrance, Events) {
+        let (answers, events) = mpsc::channel(8);
+        (admission.entrance(SHARD, volume, answers), events)
+    }
+
+    /// Finishes each mutation that comes back, and returns their numbers.
+    fn finish_all((entrance, events): &mut (Entrance, Events)) -> Vec<u64> {
+        let mut numbers = Vec::new();
+        while let Ok(AttachmentEvent::Reserved(mut mutation)) = events.try_recv() {
+            assert!(entrance.take_turn(&mut mutation).is_some());
+            numbers.push(mutation.seq);
+        }
+        numbers
+    }
+
+    #[test]
+    fn a_hold_keeps_the_order_and_takes_no_turn_from_other_volumes() {
+        let admission = Admission::default();
+        let [mut held, mut other] = [A, B].map(|volume| attach(&admission, volume));
+        let _light = [&held, &other].map(|(entrance, _)| enter(entrance, 0, 0).unwrap());
+        let admitted = enter(&held.0, 1, SHARE_WIDE_BYTES).unwrap();
+        assert!([&held, &other].iter().all(|it| enter(&it.0, 2, SHARE_WIDE_BYTES).is_none()));
+        assert!(admission.hold(SHARD, &[A], CUT));
+        assert!(enter(&held.0, 3, 0).is_none());
+        drop(admitted);
+        assert!(held.1.is_empty());
+        assert_eq!(finish_all(&mut other), [2]);
+        assert!(admission.release(SHARD, CUT));
+        assert!(enter(&held.0, 4, 0).is_none());
+        assert_eq!(finish_all(&mut held), [2, 3, 4]);
+        assert!(enter(&held.0, 5, 0).is_some());
+    }
+
+    #[test]
+    fn a_volume_has_one_hold_which_outlasts_its_sessions() {
+        let (admission, rival) = (Admission::default(), CutId(NonZeroU64::MAX));
+        assert!(admission.hold(SHARD, &[A], CUT));
+        assert!(!admission.hold(SHARD, &[B, A], rival) && !admission.release(SHARD, rival));
+        let [(leaving, events), mut staying] = [A, A].map(|volume| attach(&admission, volume));
+        assert!(enter(&leaving, 1, 0).is_none() && enter(&staying.0, 2, 0).is_none());
+        drop(leaving);
+        assert!(admission.hold(SHARD, &[A], CUT), "a take may arrive twice");
+        assert!(admission.release(SHARD, CUT) && events.is_empty());
+        assert_eq!(finish_all(&mut staying), [2]);
+        drop(staying);
+        assert!(admission.0.lock().attached.is_empty());
+    }
+
+    #[test]
+    fn a_take_waits_for_the_proposal_of_an_admitted_mutation_and_not_for_its_commit() {
+        let admission = Admission::default();
+        let [held, other] = [A, B].map(|volume| attach(&admission, volume));
+        let [mut turn, _other] = [&held, &other].map(|it| enter(&it.0, 0, 0).unwrap());
+        assert!(admission.hold(SHARD, &[A], CUT) && enter(&held.0, 1, 0).is_none());
+        let mut proposed = pin!(admission.all_proposed(SHARD, &[A]));
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(proposed.as_mut().poll(&mut context).is_pending());
+        drop(turn.unproposed.take());
+        assert!(proposed.poll(&mut context).is_ready());
     }
 }

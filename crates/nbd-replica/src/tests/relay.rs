@@ -1,6 +1,7 @@
 //! Sessions that a follower relays to the leader over a real connection.
 
 mod cached_reads;
+mod cuts;
 mod damaged_writes;
 mod snapshot_space;
 mod snapshots;

@@ -10,9 +10,12 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_log::io::Disk;
 use nbd_model::placement::shard_of;
 use nbd_replica::{Config, Replica, Tuning};
+use nbd_rpc::v1::control_client::ControlClient;
 use nbd_service::ClusterConfig;
+use nbd_store::ShardReader;
 use nbd_testkit::{NbdClient, free_port, wait_until};
 use tokio::runtime::Runtime;
+use tonic::transport::Channel;
 
 pub(crate) struct Nodes {
     nodes: Vec<Replica>,
@@ -78,6 +81,20 @@ impl Nodes {
         let mut names = (0..1000).map(|number| format!("volume-{number}"));
         let name = names.find(|name| shard_of(name.as_bytes(), self.shards).0 == shard).unwrap();
         NbdClient::connect(self.nodes[0].nbd_address(), &format!("{name}{suffix}")).unwrap()
+    }
+
+    /// The first node's replicas.
+    pub(crate) fn readers(&self) -> Vec<ShardReader> {
+        self.nodes[0].readers()
+    }
+
+    /// Makes calls to the first node.
+    pub(crate) fn control<T>(&self, calls: impl AsyncFnOnce(ControlClient<Channel>) -> T) -> T {
+        self.runtime.block_on(async {
+            let address = self.nodes[0].grpc_address().to_string();
+            let channel = nbd_rpc::Channels::default().to(None, &address).unwrap();
+            calls(ControlClient::new(channel)).await
+        })
     }
 
     /// Stops the last node, which first hands its shards to other leaders.

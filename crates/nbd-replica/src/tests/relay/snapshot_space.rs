@@ -69,7 +69,7 @@ async fn start_with(disk: &MemoryDisk, tuning: Tuning) -> Leader {
 }
 
 /// Starts a leader whose disk has space for about `chunks` chunks.
-async fn start_small(chunks: u64) -> Leader {
+pub(super) async fn start_small(chunks: u64) -> Leader {
     start_small_with(chunks, Tuning::defaults()).await
 }
 
@@ -87,7 +87,7 @@ async fn start_small_with(chunks: u64, tuning: Tuning) -> Leader {
 }
 
 /// Returns whether the write had space.
-async fn write(client: &mut Client, chunk: u64) -> bool {
+pub(super) async fn write(client: &mut Client, chunk: u64) -> bool {
     client.write(0, chunk * CHUNK_BYTES, &vec![7; CHUNK]).await;
     is_written(&client.event().await)
 }
