@@ -39,7 +39,8 @@ COPY deploy/dist/ /bin/
 # A newer mkfs would enable features that the kernels of some machines cannot mount.
 FROM debian:bookworm-slim AS node
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends ca-certificates e2fsprogs kmod mount xfsprogs \
+ && apt-get install --yes --no-install-recommends \
+      ca-certificates cryptsetup-bin e2fsprogs kmod mount xfsprogs \
  && rm -rf /var/lib/apt/lists/*
 ARG VERSION=dev
 ARG REVISION=unknown

@@ -29,6 +29,7 @@ cluster:
   #   path     the directory on the machine; default: /var/lib/cinderblock/NAMESPACE/NODE
   #   size     default: cluster.size
   #   removed  set it to true after `nbdctl node remove`
+  #   requireEncryptedDisk  default: cluster.requireEncryptedDisk
   nodes: {}
   zoneLabel: topology.kubernetes.io/zone
   # Fixed at the first start. Create about two for each node that you expect.
@@ -42,6 +43,8 @@ cluster:
   # The space that each node leaves free, such as 20% or 10GiB. Default: 20% for the default path in a
   # new installation, and else 256MiB.
   spaceReserve: ""
+  # A node then starts only if its disk is on dm-crypt.
+  requireEncryptedDisk: false
   # A fixed cluster IP for the Service `nbd`. With TLS, the certificates must name it.
   serviceIP: ""
   # If set, only these CIDR ranges reach the load balancers. They must cover all machines.
@@ -85,12 +88,16 @@ driver:
   trimInterval: ""
   # The port on each machine for metrics and the states of devices.
   httpPort: 9819
+  # Serves VolumeGroupSnapshots, if Kubernetes has the API groupsnapshot.storage.k8s.io/v1.
+  groupSnapshots: true
   controller: {}
   # The resources of each sidecar. Default: small requests.
   sidecarResources: {}
-  # Keys of a class: default, reclaimPolicy, mountOptions, and the driver's parameters, as in
+  # Keys of a class: default, reclaimPolicy, mountOptions, encryption, and the driver's parameters:
   #   slow: {parameters: {iops: 500, bandwidth: 20MiB, csi.storage.k8s.io/fstype: xfs}}
   #   machines: {parameters: {migratable: true}}
+  #   private: {encryption: {secret: volume-key}}
+  # That Secret has the entry `key`. It is in encryption.namespace, or else beside each claim.
   storageClasses:
     cinderblock: {default: false}
   sidecars:

@@ -24,12 +24,18 @@ Defaults that could stop existing clients apply only to a new installation. With
 {{- $excludesMachines := omit ($driver.nodeSelector | default dict) "kubernetes.io/os" | empty | not }}
 {{- /* A volume keeps its affinity, so new machines need the label even with a wider selector. */}}
 {{- $topology := or (eq (get $history "topology") "true") (and $isNew $excludesMachines) }}
+{{- /* The snapshotter watches this version. Without it, it would take no snapshots at all. */}}
+{{- $hasGroups := and
+  (dig "groupSnapshots" true $driver)
+  (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1")
+  (.Capabilities.APIVersions.Has "groupsnapshot.storage.k8s.io/v1") }}
 {{- dict
   "isNew" $isNew
   "restores" ($history.restores | default "" | splitList " " | compact)
   "topology" (dig "topology" $topology $driver)
   "trimInterval" ($driver.trimInterval | default (ternary "24h" "0s" $isNew))
   "driverPort" ($driver.httpPort | default 9819)
+  "hasGroupSnapshots" $hasGroups
   "hasKube" $hasKube
   "issuesCertificates" $isAuto
   "createsSecrets" (and $hasKube .Values.cluster.enabled)

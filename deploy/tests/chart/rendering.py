@@ -129,6 +129,48 @@ def the_driver_gets_its_settings() -> None:
     assert "--extra-create-metadata" in containers["snapshotter"]["args"]
 
 
+def an_encrypted_class_names_its_secret_for_both_calls() -> None:
+    key = "driver.storageClasses.private.encryption"
+    for more, namespace in {"": "${pvc.namespace}", f",{key}.namespace=keys": "keys"}.items():
+        objects = Rendering(f"{key}.secret=volume-key{more}").objects
+        assert objects["StorageClass/private"]["parameters"] == {"encrypted": "true"} | {
+            f"csi.storage.k8s.io/node-{call}-secret-{field}": value
+            for call in ["stage", "publish"]
+            for field, value in {"name": "volume-key", "namespace": namespace}.items()
+        }
+        assert "parameters" not in objects["StorageClass/cinderblock"]
+        assert "secrets" not in str(objects["ClusterRole/cinderblock-csi"])
+
+
+def each_node_can_require_an_encrypted_disk() -> None:
+    every, second = "cluster.requireEncryptedDisk", "cluster.nodes.nbd-2.requireEncryptedDisk"
+    for values, wanted in {
+        "tls=auto": [],
+        f"{second}=true": [2],
+        f"{every}=true,{second}=false": [1, 3],
+    }.items():
+        chart = Rendering(values)
+        for n in (1, 2, 3):
+            command = chart.pod(f"StatefulSet/nbd-{n}")["containers"][0]["command"]
+            assert ("--require-encrypted-disk" in command) == (n in wanted), values
+
+
+def group_snapshots_need_their_api() -> None:
+    single, group = "snapshot.storage.k8s.io/v1", "groupsnapshot.storage.k8s.io/v1"
+    for api, value, is_on in [
+        (f"{single},{group}", "true", True),
+        (f"{single},{group}", "false", False),
+        (f"{single},{group}beta2", "true", False),
+        (group, "true", False),
+    ]:
+        objects = Rendering(f"driver.groupSnapshots={value}", api=api).objects
+        assert [
+            "VolumeGroupSnapshotClass/cinderblock" in objects,
+            "volumegroupsnapshotcontents/status" in str(objects["ClusterRole/cinderblock-csi"]),
+            "CSIVolumeGroupSnapshot=true" in str(objects["Deployment/nbd-csi-controller"]),
+        ] == [is_on] * 3, (api, value)
+
+
 def each_workload_takes_its_values() -> None:
     keys = ["nodeSelector.a", "tolerations[0].key", "podAnnotations.a", "resources.limits.a"]
     values = [f"{path}.{key}={path}" for path in WORKLOADS.values() for key in keys]
@@ -170,7 +212,8 @@ def old_values_keep_their_behaviour() -> None:
     """`--reuse-values` replaces the defaults of the chart with those of the installed one."""
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     values = {key: values[key] for key in ["image", "tokenSecret", "tls", "cluster", "driver"]}
-    del values["cluster"]["spaceReserve"]
+    del values["cluster"]["spaceReserve"], values["cluster"]["requireEncryptedDisk"]
+    del values["driver"]["groupSnapshots"]
     for key in ["tolerations", "trimInterval", "httpPort", "controller", "sidecarResources"]:
         del values["driver"][key]
     with tempfile.TemporaryDirectory() as directory:
@@ -214,6 +257,9 @@ if __name__ == "__main__":
     selinux_and_openshift_admit_each_pod()
     topology_follows_the_selector()
     the_driver_gets_its_settings()
+    an_encrypted_class_names_its_secret_for_both_calls()
+    each_node_can_require_an_encrypted_disk()
+    group_snapshots_need_their_api()
     each_workload_takes_its_values()
     the_service_has_only_the_rights_of_its_duties()
     the_service_starts_before_any_secret_exists()

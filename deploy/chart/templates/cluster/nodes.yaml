@@ -71,6 +71,10 @@ spec:
             - --node={{ $name }}
             - --zone={{ $node.zone }}
             - --data-dir=/data/replica
+            {{- if dig "requireEncryptedDisk" $cluster.requireEncryptedDisk (get $cluster.nodes $name) }}
+            # An older image refuses this flag, but would ignore its variable.
+            - --require-encrypted-disk
+            {{- end }}
             {{- if include "cinderblock.founders" $ | fromJsonArray | has $name }}
             # Overrides NBD_JOIN, because this node forms the cluster.
             - --join=

@@ -32,6 +32,14 @@ mountOptions: {{ toJson . }}
     {{- $_ := merge $parameters (dict "class" $name) }}
   {{- end }}
 {{- end }}
+{{- with $secret := $class.encryption }}
+  {{- $_ := set $parameters "encrypted" "true" }}
+  {{- /* Publishing replaces a failed device, so it needs the key too. */}}
+  {{- range list "stage" "publish" }}
+    {{- $_ := set $parameters (printf "csi.storage.k8s.io/node-%s-secret-name" .) $secret.secret }}
+    {{- $_ := set $parameters (printf "csi.storage.k8s.io/node-%s-secret-namespace" .) ($secret.namespace | default "${pvc.namespace}") }}
+  {{- end }}
+{{- end }}
 {{- with $parameters }}
 parameters:
   {{- range $key, $value := . }}
@@ -48,6 +56,17 @@ metadata:
   labels: {app.kubernetes.io/part-of: cinderblock}
   # Each driver has its own default.
   annotations: {snapshot.storage.kubernetes.io/is-default-class: "true"}
+driver: cinderblock.csi
+deletionPolicy: Delete
+{{- end }}
+{{- if (include "cinderblock.settings" . | fromJson).hasGroupSnapshots }}
+---
+apiVersion: groupsnapshot.storage.k8s.io/v1
+kind: VolumeGroupSnapshotClass
+metadata:
+  name: cinderblock
+  labels: {app.kubernetes.io/part-of: cinderblock}
+  annotations: {groupsnapshot.storage.kubernetes.io/is-default-class: "true"}
 driver: cinderblock.csi
 deletionPolicy: Delete
 {{- end }}

@@ -8,6 +8,9 @@
 {{- if .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}
   {{- $_ := set $sidecars "snapshotter" (list "--extra-create-metadata") }}
 {{- end }}
+{{- if $settings.hasGroupSnapshots }}
+  {{- $_ := append $sidecars.snapshotter "--feature-gates=CSIVolumeGroupSnapshot=true" | set $sidecars "snapshotter" }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:

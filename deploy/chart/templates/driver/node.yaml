@@ -42,7 +42,13 @@ spec:
       initContainers:
         - name: load-module
           image: {{ $image }}
-          command: [sh, -c, test -d /sys/module/nbd || modprobe nbd]
+          command:
+            - sh
+            - -c
+            # A machine without dm-crypt must still mount plain claims.
+            - |
+              test -d /sys/module/dm_crypt || modprobe dm-crypt || echo "encrypted claims need dm-crypt"
+              test -d /sys/module/nbd || modprobe nbd
           securityContext: {privileged: true}
           volumeMounts:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
