@@ -47,6 +47,7 @@ pub mod plugin_capability {
             Unknown = 0,
             ControllerService = 1,
             VolumeAccessibilityConstraints = 2,
+            GroupControllerService = 3,
         }
         impl Type {
             /// String value of the enum field names used in the ProtoBuf definition.
@@ -60,6 +61,7 @@ pub mod plugin_capability {
                     Self::VolumeAccessibilityConstraints => {
                         "VOLUME_ACCESSIBILITY_CONSTRAINTS"
                     }
+                    Self::GroupControllerService => "GROUP_CONTROLLER_SERVICE",
                 }
             }
             /// Creates an enum from field names used in the ProtoBuf definition.
@@ -70,6 +72,7 @@ pub mod plugin_capability {
                     "VOLUME_ACCESSIBILITY_CONSTRAINTS" => {
                         Some(Self::VolumeAccessibilityConstraints)
                     }
+                    "GROUP_CONTROLLER_SERVICE" => Some(Self::GroupControllerService),
                     _ => None,
                 }
             }
@@ -467,6 +470,8 @@ pub struct Snapshot {
     pub creation_time: ::core::option::Option<Timestamp>,
     #[prost(bool, tag = "5")]
     pub ready_to_use: bool,
+    #[prost(string, tag = "6")]
+    pub group_snapshot_id: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateSnapshotRequest {
@@ -517,6 +522,118 @@ pub mod list_snapshots_response {
         #[prost(message, optional, tag = "1")]
         pub snapshot: ::core::option::Option<super::Snapshot>,
     }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupControllerGetCapabilitiesRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupControllerGetCapabilitiesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub capabilities: ::prost::alloc::vec::Vec<GroupControllerServiceCapability>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupControllerServiceCapability {
+    #[prost(message, optional, tag = "1")]
+    pub rpc: ::core::option::Option<group_controller_service_capability::Rpc>,
+}
+/// Nested message and enum types in `GroupControllerServiceCapability`.
+pub mod group_controller_service_capability {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Rpc {
+        #[prost(enumeration = "rpc::Type", tag = "1")]
+        pub r#type: i32,
+    }
+    /// Nested message and enum types in `RPC`.
+    pub mod rpc {
+        #[derive(
+            Clone,
+            Copy,
+            Debug,
+            PartialEq,
+            Eq,
+            Hash,
+            PartialOrd,
+            Ord,
+            ::prost::Enumeration
+        )]
+        #[repr(i32)]
+        pub enum Type {
+            Unknown = 0,
+            CreateDeleteGetVolumeGroupSnapshot = 1,
+        }
+        impl Type {
+            /// String value of the enum field names used in the ProtoBuf definition.
+            ///
+            /// The values are not transformed in any way and thus are considered stable
+            /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+            pub fn as_str_name(&self) -> &'static str {
+                match self {
+                    Self::Unknown => "UNKNOWN",
+                    Self::CreateDeleteGetVolumeGroupSnapshot => {
+                        "CREATE_DELETE_GET_VOLUME_GROUP_SNAPSHOT"
+                    }
+                }
+            }
+            /// Creates an enum from field names used in the ProtoBuf definition.
+            pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+                match value {
+                    "UNKNOWN" => Some(Self::Unknown),
+                    "CREATE_DELETE_GET_VOLUME_GROUP_SNAPSHOT" => {
+                        Some(Self::CreateDeleteGetVolumeGroupSnapshot)
+                    }
+                    _ => None,
+                }
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeGroupSnapshot {
+    #[prost(string, tag = "1")]
+    pub group_snapshot_id: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub snapshots: ::prost::alloc::vec::Vec<Snapshot>,
+    #[prost(message, optional, tag = "3")]
+    pub creation_time: ::core::option::Option<Timestamp>,
+    #[prost(bool, tag = "4")]
+    pub ready_to_use: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateVolumeGroupSnapshotRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub source_volume_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(map = "string, string", tag = "4")]
+    pub parameters: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateVolumeGroupSnapshotResponse {
+    #[prost(message, optional, tag = "1")]
+    pub group_snapshot: ::core::option::Option<VolumeGroupSnapshot>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteVolumeGroupSnapshotRequest {
+    #[prost(string, tag = "1")]
+    pub group_snapshot_id: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub snapshot_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteVolumeGroupSnapshotResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetVolumeGroupSnapshotRequest {
+    #[prost(string, tag = "1")]
+    pub group_snapshot_id: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub snapshot_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetVolumeGroupSnapshotResponse {
+    #[prost(message, optional, tag = "1")]
+    pub group_snapshot: ::core::option::Option<VolumeGroupSnapshot>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeGetCapabilitiesRequest {}
@@ -599,6 +716,7 @@ pub struct NodeGetInfoResponse {
     pub accessible_topology: ::core::option::Option<Topology>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct NodeStageVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: ::prost::alloc::string::String,
@@ -606,6 +724,11 @@ pub struct NodeStageVolumeRequest {
     pub staging_target_path: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "4")]
     pub volume_capability: ::core::option::Option<VolumeCapability>,
+    #[prost(map = "string, string", tag = "5")]
+    pub secrets: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     #[prost(map = "string, string", tag = "6")]
     pub volume_context: ::std::collections::HashMap<
         ::prost::alloc::string::String,
@@ -624,6 +747,7 @@ pub struct NodeUnstageVolumeRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeUnstageVolumeResponse {}
 #[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct NodePublishVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: ::prost::alloc::string::String,
@@ -635,6 +759,11 @@ pub struct NodePublishVolumeRequest {
     pub volume_capability: ::core::option::Option<VolumeCapability>,
     #[prost(bool, tag = "6")]
     pub readonly: bool,
+    #[prost(map = "string, string", tag = "7")]
+    pub secrets: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     #[prost(map = "string, string", tag = "8")]
     pub volume_context: ::std::collections::HashMap<
         ::prost::alloc::string::String,
@@ -1103,6 +1232,154 @@ pub mod controller_server {
                         .unary(
                             request,
                             |service, request| service.list_snapshots(request),
+                        )
+                }
+                _ => unimplemented(),
+            }
+        }
+    }
+}
+pub mod group_controller_server {
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use nbd_rpc::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
+    pub trait GroupController: Send + Sync + 'static {
+        fn group_controller_get_capabilities(
+            &self,
+            request: Request<super::GroupControllerGetCapabilitiesRequest>,
+        ) -> impl Future<
+            Output = Result<
+                Response<super::GroupControllerGetCapabilitiesResponse>,
+                Status,
+            >,
+        > + Send;
+        fn create_volume_group_snapshot(
+            &self,
+            request: Request<super::CreateVolumeGroupSnapshotRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::CreateVolumeGroupSnapshotResponse>, Status>,
+        > + Send;
+        fn delete_volume_group_snapshot(
+            &self,
+            request: Request<super::DeleteVolumeGroupSnapshotRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::DeleteVolumeGroupSnapshotResponse>, Status>,
+        > + Send;
+        fn get_volume_group_snapshot(
+            &self,
+            request: Request<super::GetVolumeGroupSnapshotRequest>,
+        ) -> impl Future<
+            Output = Result<Response<super::GetVolumeGroupSnapshotResponse>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn group_controller_get_capabilities(
+            &self,
+            request: Request<super::GroupControllerGetCapabilitiesRequest>,
+        ) -> Reply<'_, super::GroupControllerGetCapabilitiesResponse>;
+        fn create_volume_group_snapshot(
+            &self,
+            request: Request<super::CreateVolumeGroupSnapshotRequest>,
+        ) -> Reply<'_, super::CreateVolumeGroupSnapshotResponse>;
+        fn delete_volume_group_snapshot(
+            &self,
+            request: Request<super::DeleteVolumeGroupSnapshotRequest>,
+        ) -> Reply<'_, super::DeleteVolumeGroupSnapshotResponse>;
+        fn get_volume_group_snapshot(
+            &self,
+            request: Request<super::GetVolumeGroupSnapshotRequest>,
+        ) -> Reply<'_, super::GetVolumeGroupSnapshotResponse>;
+    }
+    impl<S: GroupController> Boxed for S {
+        fn group_controller_get_capabilities(
+            &self,
+            request: Request<super::GroupControllerGetCapabilitiesRequest>,
+        ) -> Reply<'_, super::GroupControllerGetCapabilitiesResponse> {
+            Box::pin(GroupController::group_controller_get_capabilities(self, request))
+        }
+        fn create_volume_group_snapshot(
+            &self,
+            request: Request<super::CreateVolumeGroupSnapshotRequest>,
+        ) -> Reply<'_, super::CreateVolumeGroupSnapshotResponse> {
+            Box::pin(GroupController::create_volume_group_snapshot(self, request))
+        }
+        fn delete_volume_group_snapshot(
+            &self,
+            request: Request<super::DeleteVolumeGroupSnapshotRequest>,
+        ) -> Reply<'_, super::DeleteVolumeGroupSnapshotResponse> {
+            Box::pin(GroupController::delete_volume_group_snapshot(self, request))
+        }
+        fn get_volume_group_snapshot(
+            &self,
+            request: Request<super::GetVolumeGroupSnapshotRequest>,
+        ) -> Reply<'_, super::GetVolumeGroupSnapshotResponse> {
+            Box::pin(GroupController::get_volume_group_snapshot(self, request))
+        }
+    }
+    #[derive(Debug, Clone)]
+    pub struct GroupControllerServer(Server<dyn Boxed>);
+    impl GroupControllerServer {
+        pub fn new(service: impl GroupController) -> Self {
+            Self(Server::new(Arc::new(service)))
+        }
+        /// Limits the size of a received message. The default is 4 MiB.
+        #[must_use]
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
+        }
+        /// Limits the size of a sent message. The default is no limit.
+        #[must_use]
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
+        }
+    }
+    impl tonic::server::NamedService for GroupControllerServer {
+        const NAME: &'static str = "csi.v1.GroupController";
+    }
+    impl tonic::codegen::Service<HttpRequest> for GroupControllerServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
+                "/csi.v1.GroupController/GroupControllerGetCapabilities" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| {
+                                service.group_controller_get_capabilities(request)
+                            },
+                        )
+                }
+                "/csi.v1.GroupController/CreateVolumeGroupSnapshot" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| {
+                                service.create_volume_group_snapshot(request)
+                            },
+                        )
+                }
+                "/csi.v1.GroupController/DeleteVolumeGroupSnapshot" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| {
+                                service.delete_volume_group_snapshot(request)
+                            },
+                        )
+                }
+                "/csi.v1.GroupController/GetVolumeGroupSnapshot" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.get_volume_group_snapshot(request),
                         )
                 }
                 _ => unimplemented(),

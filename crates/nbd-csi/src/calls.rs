@@ -9,7 +9,7 @@ use tracing::warn;
 
 use crate::controller::Controller;
 use crate::node::Node;
-use crate::v1::{self, controller_server, node_server};
+use crate::v1::{self, controller_server, group_controller_server, node_server};
 
 /// Keeps other calls away from a volume or snapshot.
 pub(crate) fn lock<'a>(busy: &'a Busy, id: &str) -> Result<Guard<'a>> {
@@ -58,6 +58,18 @@ serve! {
     create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse = create_snapshot;
     delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse = delete_snapshot;
     list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse = list_snapshots;
+}
+
+serve! {
+    group_controller_server::GroupController => Controller;
+    group_controller_get_capabilities(GroupControllerGetCapabilitiesRequest)
+        -> GroupControllerGetCapabilitiesResponse = group_capabilities;
+    create_volume_group_snapshot(CreateVolumeGroupSnapshotRequest)
+        -> CreateVolumeGroupSnapshotResponse = create_group;
+    delete_volume_group_snapshot(DeleteVolumeGroupSnapshotRequest)
+        -> DeleteVolumeGroupSnapshotResponse = delete_group;
+    get_volume_group_snapshot(GetVolumeGroupSnapshotRequest)
+        -> GetVolumeGroupSnapshotResponse = get_group;
 }
 
 serve! {

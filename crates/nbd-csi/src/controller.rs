@@ -5,10 +5,11 @@
 mod claim;
 mod create;
 mod delete;
+mod groups;
 mod snapshots;
 
-use nbd_api::kubernetes::{SIZE_LABEL, requested_size, size_label};
-use nbd_api::{ResizeVolume, Snapshot, UpdateVolume, VolumeDetails};
+use nbd_api::kubernetes::{Handle, SIZE_LABEL, requested_size, size_label};
+use nbd_api::{ENCRYPTION_LABEL, Labels, ResizeVolume, Snapshot, UpdateVolume, VolumeDetails};
 use nbd_api_client::requests::{self, List};
 use nbd_api_client::{Client, SETTING_OPTIONS};
 use nbd_model::is_snapshot_name;
@@ -17,7 +18,7 @@ use tonic::{Code, Result, Status};
 use tracing::{info, warn};
 
 use crate::calls::lock;
-use crate::request::{Access, Sizes, missing, required};
+use crate::request::{Access, Sizes, handle, header_bytes, missing, usable};
 use crate::status::of_api;
 use crate::v1::controller_service_capability::{Rpc, rpc};
 use crate::v1::validate_volume_capabilities_response::Confirmed;
@@ -27,7 +28,7 @@ use crate::{parameters, v1};
 const CREATED_BY: &str = "cinderblock/created-by";
 const DRIVER: &str = "csi";
 
-/// A hash of the request that created the volume. It tells a retry from another request.
+/// A hash of the request that created the volume or group. It identifies a retry.
 const REQUEST: &str = "cinderblock/request";
 
 /// The number of ancestors with which a clone or snapshot began.
@@ -72,10 +73,10 @@ impl Controller {
         &self,
         request: &v1::ValidateVolumeCapabilitiesRequest,
     ) -> Result<v1::ValidateVolumeCapabilitiesResponse> {
-        let name = required("volume_id", &request.volume_id)?;
+        let Handle { volume: name, is_encrypted } = handle("volume_id", &request.volume_id)?;
         let volume_capabilities = request.volume_capabilities.clone();
         volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
-        let size = self.live_volume(name)?.volume.size;
+        let size = usable(self.live_volume(name)?.volume.size, is_encrypted);
         let volume_context = request.volume_context.clone();
         let needed =
             Access::size_min(&volume_capabilities, &volume_context, Code::FailedPrecondition);
@@ -94,15 +95,18 @@ impl Controller {
         &self,
         request: &v1::ControllerExpandVolumeRequest,
     ) -> Result<v1::ControllerExpandVolumeResponse> {
-        let name = required("volume_id", &request.volume_id)?;
+        let Handle { volume: name, is_encrypted } = handle("volume_id", &request.volume_id)?;
         let range = request.capacity_range.ok_or_else(|| missing("capacity_range"))?;
-        let sizes = Sizes::parse(Some(range))?;
+        let header = header_bytes(is_encrypted);
+        let sizes = Sizes::parse(Some(range))?.after_header(header);
         if let given @ Some(_) = request.volume_capability.as_ref() {
             Access::parse(given, Code::InvalidArgument)?;
         }
         let _lock = lock(&self.busy, name)?;
         let present = self.live_volume(name)?.volume;
-        let size = sizes.at_least(present.size, "a volume never shrinks, and its size")?;
+        let floor = usable(present.size, is_encrypted);
+        let capacity = sizes.at_least(floor, "a volume never shrinks, and its size")?;
+        let size = capacity + header;
         self.resize(name, ResizeVolume { size, force: false })?;
         if requested_size(&present.labels, size).is_none() {
             match self.relabel(name, [(SIZE_LABEL, Some(size_label(sizes.required, size)))]) {
@@ -114,7 +118,7 @@ impl Controller {
         }
         info!(volume = name, size, "volume grown");
         // Even a raw device learns its new size only from the node.
-        let capacity_bytes = size.cast_signed();
+        let capacity_bytes = capacity.cast_signed();
         Ok(v1::ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: true })
     }
 
@@ -122,7 +126,7 @@ impl Controller {
         &self,
         request: &v1::ControllerModifyVolumeRequest,
     ) -> Result<v1::ControllerModifyVolumeResponse> {
-        let name = required("volume_id", &request.volume_id)?;
+        let name = handle("volume_id", &request.volume_id)?.volume;
         parameters::only(&request.mutable_parameters, &SETTING_OPTIONS)?;
         let settings = parameters::settings(&request.mutable_parameters)?;
         let _lock = lock(&self.busy, name)?;
@@ -163,6 +167,10 @@ impl Controller {
             listed => listed.map_err(of_api),
         }
     }
+}
+
+fn has_encryption(labels: &Labels) -> bool {
+    labels.contains_key(ENCRYPTION_LABEL)
 }
 
 fn is_deleted(found: &VolumeDetails) -> bool {

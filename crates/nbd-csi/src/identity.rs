@@ -27,10 +27,12 @@ impl v1::identity_server::Identity for Identity {
         _: Request<v1::GetPluginCapabilitiesRequest>,
     ) -> Result<Response<v1::GetPluginCapabilitiesResponse>> {
         let controller = Service { r#type: service::Type::ControllerService.into() };
+        let groups = Service { r#type: service::Type::GroupControllerService.into() };
         let online = VolumeExpansion { r#type: volume_expansion::Type::Online.into() };
         let mut capabilities = vec![
             PluginCapability { service: Some(controller), volume_expansion: None },
             PluginCapability { service: None, volume_expansion: Some(online) },
+            PluginCapability { service: Some(groups), volume_expansion: None },
         ];
         if self.has_topology {
             let topology = Service { r#type: service::Type::VolumeAccessibilityConstraints.into() };

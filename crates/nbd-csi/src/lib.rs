@@ -2,10 +2,10 @@
 //!
 //! The controller calls the control API, and the node calls `nbd-mount`. Neither stores anything or
 //! calls Kubernetes. CSI ids are names, `VOLUME` and `VOLUME@SNAPSHOT`, because a rebuilt cluster
-//! repeats numeric ids.
+//! repeats numeric ids. An encrypted volume is `VOLUME@luks`. A group has its random id.
 //!
 //! - [`program`]: flags, and the socket. `calls`: runs each call on its own thread.
-//! - `identity`, `controller`, `node`: the three services.
+//! - `identity`, `controller`, `node`: the services. `secrets`: the keys of encrypted claims.
 //! - `http`: the states of the devices, for `nbd-kube` and for alerts.
 //! - `request`, `parameters`: checks of the input. `status`: the code for each error.
 
@@ -18,6 +18,7 @@ mod node;
 mod parameters;
 pub mod program;
 mod request;
+mod secrets;
 mod status;
 
 pub use program::Args;

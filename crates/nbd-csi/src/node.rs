@@ -7,15 +7,19 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nbd_api::device::machine_mark;
+use nbd_api::kubernetes::Handle;
 use nbd_attach::State;
 use nbd_mount::mounts::{self, Mount};
-use nbd_mount::{Busy, Error, MountOptions, Mounter};
+use nbd_mount::{Busy, Error, Keys, MountOptions, Mounter};
 use parking_lot::Mutex;
 use tonic::{Code, Result, Status};
+use tracing::warn;
 
 use crate::calls::lock;
 use crate::limits::{FIRST_REFUSAL_AFTER, REFUSAL_MEMORY};
-use crate::request::{Access, Sizes, required};
+use crate::parameters::{self, ENCRYPTED, Parameters};
+use crate::request::{Access, Sizes, handle, required, usable};
+use crate::secrets::{self, PUBLISH_SECRET, STAGE_SECRET};
 use crate::status::of_mount;
 use crate::v1::node_service_capability::{Rpc, rpc};
 use crate::v1::volume_usage::Unit;
@@ -32,6 +36,8 @@ pub(crate) struct Node {
     measuring: Busy,
     /// When the cluster last refused each volume.
     refused_at: Mutex<BTreeMap<String, Instant>>,
+    /// The keys of the staged volumes, for classes that name no Secret for publishing.
+    staged_keys: Mutex<BTreeMap<String, Keys>>,
 }
 
 impl Node {
@@ -43,7 +49,16 @@ impl Node {
     ) -> Self {
         let mounter = mounter.with_mark(machine_mark(&id));
         let (busy, measuring) = (Busy::default(), Busy::default());
-        Self { id, mounter, retry_for, topology, busy, measuring, refused_at: Mutex::default() }
+        Self {
+            id,
+            mounter,
+            retry_for,
+            topology,
+            busy,
+            measuring,
+            refused_at: Mutex::default(),
+            staged_keys: Mutex::default(),
+        }
     }
 
     pub(crate) fn capabilities(
@@ -72,27 +87,45 @@ impl Node {
         &self,
         request: &v1::NodeStageVolumeRequest,
     ) -> Result<v1::NodeStageVolumeResponse> {
-        let volume = required("volume_id", &request.volume_id)?;
+        let Handle { volume, is_encrypted } = handle("volume_id", &request.volume_id)?;
         let path = absolute("staging_target_path", &request.staging_target_path)?;
         let access = Access::parse(request.volume_capability.as_ref(), Code::FailedPrecondition)?;
         access.check_context(&request.volume_context, Code::FailedPrecondition)?;
+        let keys = if is_encrypted {
+            Some(secrets::keys(volume, &request.secrets, STAGE_SECRET)?)
+        } else {
+            check_plain(volume, &request.volume_context)?;
+            if request.secrets.contains_key(secrets::KEY) {
+                warn!(volume, "the claim has a key, but is not encrypted");
+            }
+            None
+        };
         let _lock = lock(&self.busy, volume)?;
-        self.prepare(volume, path, &access).map_err(|error| self.explain(volume, error))?;
+        self.prepare(volume, path, &access, keys.as_ref())
+            .map_err(|error| self.explain(volume, error))?;
+        self.staged_keys.lock().extend(keys.map(|keys| (volume.to_owned(), keys)));
         Ok(v1::NodeStageVolumeResponse {})
     }
 
     /// Reports the first refusal early. Repeated calls wait, so the kubelet's pauses stay short.
-    fn prepare(&self, volume: &str, path: &Path, access: &Access<'_>) -> Result<(), Error> {
+    fn prepare(
+        &self,
+        volume: &str,
+        path: &Path,
+        access: &Access<'_>,
+        keys: Option<&Keys>,
+    ) -> Result<(), Error> {
         self.refused_at.lock().retain(|_, time| time.elapsed() < REFUSAL_MEMORY);
         let is_repeated = self.refused_at.lock().remove(volume).is_some();
         let waits_on =
             |error: &Error| error.is_temporary() && (is_repeated || error.refusal().is_none());
         let started_at = Instant::now();
-        let mut result = self.attach(volume, path, access, self.retry_for.min(FIRST_REFUSAL_AFTER));
+        let mut result =
+            self.attach(volume, path, access, keys, self.retry_for.min(FIRST_REFUSAL_AFTER));
         if result.as_ref().is_err_and(waits_on)
             && let Some(rest) = self.retry_for.checked_sub(started_at.elapsed())
         {
-            result = self.attach(volume, path, access, rest);
+            result = self.attach(volume, path, access, keys, rest);
         }
         if result.as_ref().is_err_and(|error| error.refusal().is_some()) {
             self.refused_at.lock().insert(volume.to_owned(), Instant::now());
@@ -119,16 +152,24 @@ impl Node {
         volume: &str,
         path: &Path,
         access: &Access<'_>,
+        keys: Option<&Keys>,
         retry_for: Duration,
     ) -> Result<(), Error> {
         let read_only = access.read_only;
         if let Some(file_system) = access.file_system {
             let flags = access.mount_flags.to_vec();
-            let options = MountOptions { file_system, read_only, flags, retry_for };
+            let options =
+                MountOptions { file_system, read_only, flags, retry_for, keys: keys.cloned() };
             return self.mounter.mount(volume, path, &options);
         }
-        match mounts::at(path)? {
-            Some(mount) => Err(Error::Occupied(mount.point)),
+        if let Some(mount) = mounts::at(path)? {
+            return Err(Error::Occupied(mount.point));
+        }
+        match keys {
+            Some(keys) if access.is_migratable => {
+                self.mounter.attach_encrypted_migratable(volume, keys, retry_for)
+            }
+            Some(keys) => self.mounter.attach_encrypted(volume, read_only, keys, retry_for),
             None if access.is_migratable => self.mounter.attach_migratable(volume, retry_for),
             None => self.mounter.attach(volume, read_only, retry_for).map(drop),
         }
@@ -138,10 +179,11 @@ impl Node {
         &self,
         request: &v1::NodeUnstageVolumeRequest,
     ) -> Result<v1::NodeUnstageVolumeResponse> {
-        let volume = required("volume_id", &request.volume_id)?;
+        let volume = handle("volume_id", &request.volume_id)?.volume;
         let path = absolute("staging_target_path", &request.staging_target_path)?;
         let _lock = lock(&self.busy, volume)?;
         self.mounter.unmount(volume, path).map_err(of_mount(volume))?;
+        self.staged_keys.lock().remove(volume);
         Ok(v1::NodeUnstageVolumeResponse {})
     }
 
@@ -149,30 +191,52 @@ impl Node {
         &self,
         request: &v1::NodePublishVolumeRequest,
     ) -> Result<v1::NodePublishVolumeResponse> {
-        let volume = required("volume_id", &request.volume_id)?;
+        let Handle { volume, is_encrypted } = handle("volume_id", &request.volume_id)?;
         let target = absolute("target_path", &request.target_path)?;
         let access = Access::parse(request.volume_capability.as_ref(), Code::FailedPrecondition)?;
         access.check_context(&request.volume_context, Code::FailedPrecondition)?;
         let staging = absolute("staging_target_path", &request.staging_target_path)
             .map_err(|status| Status::failed_precondition(status.message()))?;
         let _lock = lock(&self.busy, volume)?;
+        let keys = if !is_encrypted {
+            check_plain(volume, &request.volume_context)?;
+            None
+        } else if request.secrets.is_empty() {
+            self.staged_keys.lock().get(volume).cloned()
+        } else {
+            Some(secrets::keys(volume, &request.secrets, PUBLISH_SECRET)?)
+        };
+        let keys = keys.as_ref();
         if !access.is_shared {
             self.check_alone(volume, staging, target)
                 .map_err(|error| self.explain(volume, error))?;
         }
         let read_only = request.readonly || access.read_only;
+        let migrates = access.is_migratable && !read_only;
         let bind = || match access.file_system {
-            Some(_) => self.mounter.bind(volume, staging, target, read_only),
-            None if access.is_migratable && !read_only => {
-                self.mounter.bind_migratable(volume, target, self.retry_for)
+            Some(_) if is_encrypted => {
+                self.mounter.bind_encrypted(volume, staging, target, read_only)
             }
+            None if is_encrypted && migrates => {
+                self.mounter.bind_encrypted_migratable(volume, target, keys, self.retry_for)
+            }
+            None if is_encrypted => {
+                self.mounter.bind_encrypted_device(volume, target, read_only, keys)
+            }
+            Some(_) => self.mounter.bind(volume, staging, target, read_only),
+            None if migrates => self.mounter.bind_migratable(volume, target, self.retry_for),
             None => self.mounter.bind_device(volume, target, read_only),
         };
         let published = match bind() {
             // The kubelet does not stage again if a pod's successor arrives before the pod is gone.
             Err(Error::Failed(_) | Error::NotMounted(_) | Error::NotAttached) => {
-                self.prepare(volume, staging, &access).and_then(|()| bind())
+                // Without keys, an empty volume would get a plain file system.
+                if is_encrypted && keys.is_none() {
+                    return Err(secrets::missing_for_publish(volume));
+                }
+                self.prepare(volume, staging, &access, keys).and_then(|()| bind())
             }
+            Err(Error::NoKey) if is_encrypted => return Err(secrets::missing_for_publish(volume)),
             bound => bound,
         };
         published.map_err(|error| self.explain(volume, error))?;
@@ -196,7 +260,7 @@ impl Node {
         &self,
         request: &v1::NodeUnpublishVolumeRequest,
     ) -> Result<v1::NodeUnpublishVolumeResponse> {
-        let volume = required("volume_id", &request.volume_id)?;
+        let volume = handle("volume_id", &request.volume_id)?.volume;
         let target = absolute("target_path", &request.target_path)?;
         let _lock = lock(&self.busy, volume)?;
         self.mounter.unbind(volume, target).map_err(of_mount(volume))?;
@@ -208,7 +272,7 @@ impl Node {
         &self,
         request: &v1::NodeGetVolumeStatsRequest,
     ) -> Result<v1::NodeGetVolumeStatsResponse> {
-        let volume = required("volume_id", &request.volume_id)?;
+        let Handle { volume, is_encrypted } = handle("volume_id", &request.volume_id)?;
         let path = required("volume_path", &request.volume_path)?;
         let (mount, attached) = match self.mounter.mounted_at(volume, path.as_ref()) {
             Ok(None) | Err(Error::Occupied(_)) => return Err(not_at(volume, path)),
@@ -216,7 +280,8 @@ impl Node {
             Err(error) => return Err(of_mount(volume)(error)),
         };
         let failed = attached.failure(Some(&mount)).map(|reason| State::Failed { reason });
-        let (size, condition) = (attached.size, condition(failed.unwrap_or(attached.state)));
+        let size = usable(attached.size, is_encrypted);
+        let condition = condition(failed.unwrap_or(attached.state));
         let usage = if mount.is_raw() {
             vec![usage(Unit::Bytes, [size, 0, size])]
         } else if condition.abnormal {
@@ -234,14 +299,14 @@ impl Node {
         &self,
         request: &v1::NodeExpandVolumeRequest,
     ) -> Result<v1::NodeExpandVolumeResponse> {
-        let volume = required("volume_id", &request.volume_id)?;
+        let Handle { volume, is_encrypted } = handle("volume_id", &request.volume_id)?;
         let path = required("volume_path", &request.volume_path)?;
         let Sizes { required, .. } = Sizes::parse(request.capacity_range)?;
         if let given @ Some(_) = request.volume_capability.as_ref() {
             Access::parse(given, Code::InvalidArgument)?;
         }
         let _lock = lock(&self.busy, volume)?;
-        match self.mounter.grow(volume) {
+        match self.mounter.grow(volume).map(|size| usable(size, is_encrypted)) {
             Err(Error::NotAttached) => Err(not_at(volume, path)),
             Err(error) => Err(of_mount(volume)(error)),
             Ok(size) if size < required => Err(Status::out_of_range(format!(
@@ -250,6 +315,17 @@ impl Node {
             Ok(size) => Ok(v1::NodeExpandVolumeResponse { capacity_bytes: size.cast_signed() }),
         }
     }
+}
+
+/// The author of a PersistentVolume may expect that an attribute turns encryption on.
+fn check_plain(volume: &str, context: &Parameters) -> Result<()> {
+    if !parameters::is_true(context, ENCRYPTED)? {
+        return Ok(());
+    }
+    let handle = Handle { volume, is_encrypted: true };
+    Err(Status::invalid_argument(format!(
+        "the attribute {ENCRYPTED} does not encrypt a volume: use the volumeHandle {handle}"
+    )))
 }
 
 fn absolute<'a>(field: &str, text: &'a str) -> Result<&'a Path> {

@@ -15,17 +15,21 @@ pub(crate) const PROJECT: &str = "project";
 /// The name of the storage class itself, which the provisioner does not pass on.
 pub(crate) const CLASS: &str = "class";
 
+pub(crate) const ENCRYPTED: &str = "encrypted";
+
 const DEFAULT_PROJECT: &str = "kubernetes";
 
 /// The prefix of the parameters that the sidecars add.
 const RESERVED: &str = "csi.storage.k8s.io/";
 
 /// Those of them that become labels.
-const LABELS: [(&str, &str); 4] = [
+const LABELS: [(&str, &str); 6] = [
     ("pvc/name", CLAIM_LABEL),
     ("pvc/namespace", NAMESPACE_LABEL),
     ("volumesnapshot/name", "kubernetes/snapshot"),
     ("volumesnapshot/namespace", NAMESPACE_LABEL),
+    ("volumegroupsnapshot/name", "kubernetes/group-snapshot"),
+    ("volumegroupsnapshot/namespace", NAMESPACE_LABEL),
 ];
 
 /// Refuses other parameters than `known`, so that a typing error does not go unnoticed.
@@ -43,10 +47,15 @@ pub(crate) fn project(parameters: &Parameters) -> Result<Project> {
 
 /// What Kubernetes stores with the volume, and gives to the nodes.
 pub(crate) fn context(parameters: &Parameters) -> Result<Parameters> {
-    match parameters.get(MIGRATABLE).map(|value| value.trim()) {
-        None | Some("false") => Ok(Parameters::new()),
-        Some("true") => Ok([(MIGRATABLE.to_owned(), "true".to_owned())].into()),
-        Some(_) => Err(invalid(MIGRATABLE, "expected true or false")),
+    let entry = (MIGRATABLE.to_owned(), "true".to_owned());
+    Ok(is_true(parameters, MIGRATABLE)?.then_some(entry).into_iter().collect())
+}
+
+pub(crate) fn is_true(parameters: &Parameters, name: &str) -> Result<bool> {
+    match parameters.get(name).map(|value| value.trim()) {
+        None | Some("false") => Ok(false),
+        Some("true") => Ok(true),
+        Some(_) => Err(invalid(name, "expected true or false")),
     }
 }
 

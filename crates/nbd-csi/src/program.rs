@@ -21,6 +21,7 @@ use crate::identity::Identity;
 use crate::limits::{STOP_TIMEOUT, SWEEP_INTERVAL, TRIM_CHECK_INTERVAL};
 use crate::node::Node;
 use crate::v1::controller_server::ControllerServer;
+use crate::v1::group_controller_server::GroupControllerServer;
 use crate::v1::identity_server::IdentityServer;
 use crate::v1::node_server::NodeServer;
 use crate::{http, v1};
@@ -123,6 +124,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
     let identity = Identity { name: args.driver_name, has_topology: args.topology };
     let server = Server::builder()
         .add_service(IdentityServer::new(identity))
+        .add_optional_service(controller.clone().map(GroupControllerServer::new))
         .add_optional_service(controller.map(ControllerServer::new))
         .add_optional_service(node.map(NodeServer::new))
         .serve_with_incoming_shutdown(UnixListenerStream::new(socket), shutdown.started());

@@ -1,9 +1,9 @@
 //! Checks the fields that several calls have: ids, names, sizes and capabilities.
 
-use nbd_api::kubernetes::MIGRATABLE;
+use nbd_api::kubernetes::{Handle, MIGRATABLE};
 use nbd_model::is_snapshot_name;
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
-use nbd_mount::FileSystem;
+use nbd_mount::{FileSystem, HEADER_BYTES};
 use tonic::{Code, Result, Status};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -110,6 +110,11 @@ impl Sizes {
         }
     }
 
+    /// Leaves room for a header of this size within the largest volume.
+    pub(crate) fn after_header(self, header: u64) -> Self {
+        Self { limit: self.limit.min(VOLUME_BYTES_MAX - header), ..self }
+    }
+
     /// The smallest allowed size from `floor` on. `why` names what needs that much.
     pub(crate) fn at_least(self, floor: u64, why: &str) -> Result<u64> {
         let (size, why) = if self.required > floor {
@@ -121,6 +126,21 @@ impl Sizes {
         let too_large = || format!("{why} is {size} bytes, but the limit is {limit} bytes");
         (size <= limit).then_some(size).ok_or_else(|| Status::out_of_range(too_large()))
     }
+}
+
+/// The part of a volume that its claim cannot use. No size of CSI includes it.
+pub(crate) fn header_bytes(is_encrypted: bool) -> u64 {
+    if is_encrypted { HEADER_BYTES } else { 0 }
+}
+
+/// What a claim can use of a volume with this size.
+pub(crate) fn usable(size: u64, is_encrypted: bool) -> u64 {
+    size.saturating_sub(header_bytes(is_encrypted))
+}
+
+pub(crate) fn handle<'a>(field: &str, text: &'a str) -> Result<Handle<'a>> {
+    let handle = Handle::parse(text);
+    required(field, handle.volume).map(|_| handle)
 }
 
 pub(crate) fn missing(field: &str) -> Status {

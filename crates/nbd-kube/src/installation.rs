@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use metrics::counter;
+use nbd_api::kubernetes::Handle;
 use nbd_api_client::{Client, Server, Token};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -97,7 +98,8 @@ impl Installation {
             let is_ours = spec["csi"]["driver"] == self.driver_name.as_str();
             // The kubelet passes only the first access mode to the driver.
             let is_read_only = spec["accessModes"][0] == "ReadOnlyMany";
-            match spec["csi"]["volumeHandle"].as_str().filter(|_| is_ours) {
+            let handle = spec["csi"]["volumeHandle"].as_str().filter(|_| is_ours);
+            match handle.map(|text| Handle::parse(text).volume) {
                 Some(volume) if is_read_only => storage.read_only.push(volume.to_owned()),
                 Some(volume) => storage.written.push(volume.to_owned()),
                 None => storage.has_foreign = true,

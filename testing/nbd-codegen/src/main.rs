@@ -19,6 +19,10 @@ const PACKAGES: [(&str, &str, Generator); 2] = [
     ("csi.v1", "crates/nbd-csi/generated/csi.v1.rs", Generator::Servers),
 ];
 
+/// The messages with secrets. Their crate implements `Debug` itself.
+const WITH_SECRETS: [&str; 2] =
+    [".csi.v1.NodeStageVolumeRequest", ".csi.v1.NodePublishVolumeRequest"];
+
 fn main() -> Result<()> {
     for (package, file, generator) in PACKAGES {
         let code = generate(package, generator)?;
@@ -51,7 +55,7 @@ fn generate(package: &str, generator: Generator) -> Result<String> {
     let module = Module::from_protobuf_package_name(package);
     let requests = descriptors.file.into_iter().map(|file| (module.clone(), file)).collect();
     let mut config = Config::new();
-    config.bytes(["."]).service_generator(Box::new(generator));
+    config.bytes(["."]).skip_debug(WITH_SECRETS).service_generator(Box::new(generator));
     let mut code = config.generate(requests).context("generate the code")?;
     code.remove(&module).with_context(|| format!("proto/ has no package {package}"))
 }

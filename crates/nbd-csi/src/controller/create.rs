@@ -1,17 +1,23 @@
 //! Creates volumes and clones. A retry completes the steps that are missing.
 
 use nbd_api::claims::EMPTIED_BYTES;
-use nbd_api::kubernetes::{MIGRATABLE, SIZE_LABEL, TOPOLOGY_LABEL, size_label};
-use nbd_api::{CreateVolume, Labels, ResizeVolume, VolumeDetails, VolumeSettings};
+use nbd_api::kubernetes::{
+    Handle, KEY_IN_SECRET, MIGRATABLE, SIZE_LABEL, TOPOLOGY_LABEL, size_label,
+};
+use nbd_api::{
+    CreateVolume, ENCRYPTION_LABEL, Labels, ResizeVolume, VolumeDetails, VolumeSettings,
+};
 use nbd_api_client::{SETTING_OPTIONS, requests};
 use tonic::{Code, Result, Status};
 use tracing::{info, warn};
 
-use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST, claim, is_deleted};
+use super::{
+    ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST, claim, has_encryption, is_deleted,
+};
 use crate::calls::lock;
 use crate::limits::{ANCESTORS_TO_FLATTEN, ANCESTORS_TO_WAIT, DEFAULT_SIZE, SIZE_STEP};
-use crate::parameters::{self, CLASS, PROJECT, Parameters};
-use crate::request::{Access, Sizes, digest, missing, required, stored_name};
+use crate::parameters::{self, CLASS, ENCRYPTED, PROJECT, Parameters};
+use crate::request::{Access, Sizes, digest, header_bytes, missing, required, stored_name, usable};
 use crate::status::of_api;
 use crate::v1::{self, volume_content_source::Type};
 
@@ -19,8 +25,9 @@ use crate::v1::{self, volume_content_source::Type};
 struct Wanted<'a> {
     name: String,
     sizes: Sizes,
-    /// The size, unless the source is larger.
+    /// The size of the volume with its header, unless the source is larger.
     size: u64,
+    is_encrypted: bool,
     source: Option<Source<'a>>,
     settings: VolumeSettings,
     labels: Labels,
@@ -31,6 +38,13 @@ struct Wanted<'a> {
 struct Source<'a> {
     id: &'a str,
     is_snapshot: bool,
+}
+
+/// What a clone takes over from its source.
+struct Content {
+    size: u64,
+    ancestors: usize,
+    is_encrypted: bool,
 }
 
 impl Controller {
@@ -58,8 +72,8 @@ impl Controller {
         };
         info!(volume = name, size, "volume created");
         let volume = v1::Volume {
-            volume_id: name.to_owned(),
-            capacity_bytes: size.cast_signed(),
+            volume_id: Handle { volume: name, is_encrypted: wanted.is_encrypted }.to_string(),
+            capacity_bytes: usable(size, wanted.is_encrypted).cast_signed(),
             volume_context: wanted.context.clone(),
             accessible_topology: self.topology.iter().cloned().collect(),
             content_source: request.volume_content_source.clone(),
@@ -89,8 +103,9 @@ impl Controller {
         let mut labels = wanted.labels.clone();
         let mut final_size = wanted.size;
         if let Some(source) = wanted.source {
-            let (size, ancestors) = self.size_and_ancestors(source)?;
-            wanted.sizes.at_least(size, "the size of the source")?;
+            let Content { size, ancestors, is_encrypted } = self.content(source)?;
+            wanted.check_encryption(source, is_encrypted)?;
+            wanted.sizes.at_least(usable(size, is_encrypted), "the size of the source")?;
             final_size = final_size.max(size);
             labels.insert(ANCESTORS.to_owned(), ancestors.saturating_add(1).to_string());
         }
@@ -101,7 +116,7 @@ impl Controller {
         let body = CreateVolume {
             size: wanted.source.is_none().then_some(wanted.size),
             labels,
-            source: wanted.source.map(|source| source.id.to_owned()),
+            source: wanted.source.map(|source| source.name().to_owned()),
             ..CreateVolume::new(&wanted.name, wanted.settings.clone())
         };
         // A half-made clone is invisible, and only its key lets a retry complete it.
@@ -110,17 +125,24 @@ impl Controller {
         self.live_volume(&wanted.name)
     }
 
-    fn size_and_ancestors(&self, Source { id, is_snapshot }: Source<'_>) -> Result<(u64, usize)> {
+    fn content(&self, Source { id, is_snapshot }: Source<'_>) -> Result<Content> {
         if !is_snapshot {
-            return self.live_volume(id).map(|found| (found.volume.size, ancestors(&found)));
+            let handle = Handle::parse(id);
+            let found = self.live_volume(handle.volume)?;
+            let is_encrypted = handle.is_encrypted || has_encryption(&found.volume.labels);
+            return Ok(Content {
+                size: found.volume.size,
+                ancestors: ancestors(&found),
+                is_encrypted,
+            });
         }
         let unknown = || Status::not_found(format!("there is no snapshot {id:?}"));
-        let snapshot = self.snapshot(id)?.ok_or_else(unknown)?;
-        let count = match labelled_ancestors(&snapshot.labels) {
-            Some(count) => count,
-            None => self.volume(&snapshot.volume)?.as_ref().map_or(0, ancestors),
-        };
-        Ok((snapshot.size, count))
+        let snapshot = self.described(self.snapshot(id)?.ok_or_else(unknown)?)?;
+        Ok(Content {
+            size: snapshot.size,
+            ancestors: labelled_ancestors(&snapshot.labels).unwrap_or(ANCESTORS_TO_FLATTEN),
+            is_encrypted: has_encryption(&snapshot.labels),
+        })
     }
 
     /// Grows the clone, keeps its chain of ancestors short, and returns its size.
@@ -158,13 +180,16 @@ impl<'a> Wanted<'a> {
         let mut floor =
             Access::size_min(&request.volume_capabilities, &context, Code::InvalidArgument)?;
         let source = request.volume_content_source.as_ref().map(Source::parse).transpose()?;
-        let sizes = Sizes::parse(request.capacity_range)?;
+        let is_encrypted = parameters::is_true(&request.parameters, ENCRYPTED)?;
+        let header = header_bytes(is_encrypted);
+        let sizes = Sizes::parse(request.capacity_range)?.after_header(header);
         if sizes.required == 0 && source.is_none() {
             floor = floor.max(DEFAULT_SIZE.min(sizes.limit / SIZE_STEP * SIZE_STEP));
         }
-        let size = sizes.at_least(floor, "the smallest size for this file system or device")?;
+        let size =
+            sizes.at_least(floor, "the smallest size for this file system or device")? + header;
 
-        let known = [&[PROJECT][..], &SETTING_OPTIONS, &[MIGRATABLE, CLASS]].concat();
+        let known = [&[PROJECT][..], &SETTING_OPTIONS, &[MIGRATABLE, CLASS, ENCRYPTED]].concat();
         parameters::only(&request.parameters, &known)?;
         parameters::only(&request.mutable_parameters, &SETTING_OPTIONS)?;
         let mut given = request.parameters.clone();
@@ -177,10 +202,28 @@ impl<'a> Wanted<'a> {
         let mut labels = parameters::labels(&given);
         labels.extend(claim::labels(&request.volume_capabilities)?);
         labels.insert(CREATED_BY.to_owned(), DRIVER.to_owned());
-        labels.insert(REQUEST.to_owned(), digest(&format!("{origin}\n{values}{migratable}")));
+        let mut summary = format!("{origin}\n{values}{migratable}");
+        if is_encrypted {
+            summary += "\nencrypted";
+            labels.insert(ENCRYPTION_LABEL.to_owned(), KEY_IN_SECRET.to_owned());
+        }
+        labels.insert(REQUEST.to_owned(), digest(&summary));
         let name = format!("{}/{name}", parameters::project(&given)?);
         let settings = parameters::settings(&given)?;
-        Ok(Self { name, sizes, size, source, settings, labels, context })
+        Ok(Self { name, sizes, size, is_encrypted, source, settings, labels, context })
+    }
+
+    /// A clone has the bytes of its source, so it can neither gain nor lose encryption.
+    fn check_encryption(&self, source: Source<'_>, is_encrypted: bool) -> Result<()> {
+        if is_encrypted == self.is_encrypted {
+            return Ok(());
+        }
+        let state = if is_encrypted { "encrypted" } else { "not encrypted" };
+        Err(Status::invalid_argument(format!(
+            "the source {:?} is {state}: use a storage class with `encrypted: \"{is_encrypted}\"`, \
+             or copy the files into a new claim",
+            source.id
+        )))
     }
 
     /// Refuses a volume that an earlier attempt of this request cannot have made.
@@ -190,7 +233,9 @@ impl<'a> Wanted<'a> {
             "it was deleted, and stays for its snapshots".to_owned()
         } else if found.volume.labels.get(REQUEST) != self.labels.get(REQUEST) {
             "it was created with another source, size or parameters".to_owned()
-        } else if size > self.sizes.limit || (self.source.is_none() && size < self.size) {
+        } else if usable(size, self.is_encrypted) > self.sizes.limit
+            || (self.source.is_none() && size < self.size)
+        {
             format!("it has {size} bytes")
         } else {
             return Ok(());
@@ -207,6 +252,11 @@ impl<'a> Source<'a> {
             None => ("", false),
         };
         Ok(Self { id: required("the id in volume_content_source", id)?, is_snapshot })
+    }
+
+    /// The name in the cluster. A snapshot may be called `luks`.
+    fn name(self) -> &'a str {
+        if self.is_snapshot { self.id } else { Handle::parse(self.id).volume }
     }
 }
 

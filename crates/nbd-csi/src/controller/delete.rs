@@ -21,7 +21,7 @@ use tracing::{info, warn};
 
 use super::{CREATED_BY, Controller, DELETED, DRIVER, split_id};
 use crate::calls::lock;
-use crate::request::required;
+use crate::request::{handle, required};
 use crate::status::of_api;
 use crate::v1;
 
@@ -30,7 +30,7 @@ impl Controller {
         &self,
         request: &v1::DeleteVolumeRequest,
     ) -> Result<v1::DeleteVolumeResponse> {
-        let name = required("volume_id", &request.volume_id)?;
+        let name = handle("volume_id", &request.volume_id)?.volume;
         let _lock = lock(&self.busy, name)?;
         if !self.try_delete(name, false)?
             && let Some(found) = self.volume(name)?

@@ -32,6 +32,14 @@ fn a_pod_is_deleted_by_force_only_after_its_fence() {
 }
 
 #[test]
+fn an_encrypted_claim_is_fenced_by_the_name_of_its_volume() {
+    let world = lost();
+    world.edit(PERSISTENT_VOLUME, "/spec/csi/volumeHandle", json!("vol@luks"));
+    duty(&world).round().unwrap();
+    assert_eq!(world.changes(), [fence_of("a").as_str(), DELETE]);
+}
+
+#[test]
 fn a_failed_fence_keeps_the_pod() {
     for status in [404, 503] {
         let world = lost();

@@ -2,7 +2,9 @@
 
 mod classes;
 mod driver;
+mod encryption;
 mod faults;
+mod groups;
 mod manifests;
 mod refusals;
 mod snapshots;

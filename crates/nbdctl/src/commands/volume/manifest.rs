@@ -3,10 +3,12 @@
 mod objects;
 
 use nbd_api::kubernetes::{
-    ACCESS_MODES_LABEL, CLAIM_LABEL, CLASS_LABEL, FILE_SYSTEM_LABEL, MOUNT_OPTIONS_LABEL,
-    NAMESPACE_LABEL, NO_FILE_SYSTEM, SIZE_LABEL, TOPOLOGY_LABEL,
+    ACCESS_MODES_LABEL, CLAIM_LABEL, CLASS_LABEL, FILE_SYSTEM_LABEL, KEY_IN_SECRET,
+    MOUNT_OPTIONS_LABEL, NAMESPACE_LABEL, NO_FILE_SYSTEM, SIZE_LABEL, TOPOLOGY_LABEL,
 };
-use nbd_api::{DELETED_LABEL, FillKind, Labels, UpdateVolume, Volume, VolumeDetails};
+use nbd_api::{
+    DELETED_LABEL, ENCRYPTION_LABEL, FillKind, Labels, UpdateVolume, Volume, VolumeDetails,
+};
 use serde_json::json;
 
 use crate::api::requests;
@@ -27,7 +29,8 @@ const ACCESS_MODES: [&str; 4] = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyM
 const FILE_SYSTEMS: [&str; 3] = ["ext4", "xfs", NO_FILE_SYSTEM];
 
 /// The labels of a parent that also describe its clone.
-const INHERITED: [&str; 7] = [
+const INHERITED: [&str; 8] = [
+    ENCRYPTION_LABEL,
     NAMESPACE_LABEL,
     CLASS_LABEL,
     ACCESS_MODES_LABEL,
@@ -59,6 +62,12 @@ pub(super) struct Args {
     /// Whether the driver runs with --topology, because only some machines have it.
     #[arg(long, value_name = "BOOL", value_parser = ["true", "false"])]
     topology: Option<String>,
+    /// The Secret with the key of an encrypted volume.
+    #[arg(long, value_name = "NAME", value_parser = object_name)]
+    secret: Option<String>,
+    /// The namespace of the Secret, if it is not that of the claim.
+    #[arg(long, value_name = "NAME", value_parser = namespace, requires = "secret")]
+    secret_namespace: Option<String>,
     /// What happens to the volume when the claim is deleted.
     #[arg(long, default_value = "Retain", value_name = "POLICY")]
     #[arg(value_parser = ["Retain", "Delete"])]
@@ -88,6 +97,10 @@ pub(super) fn run(mut context: CommandContext, args: &Args) -> Result<(), Failur
     check_usable(&found.volume)?;
     let labels = gather(&context, &found, args)?;
     let claim = Claim::parse(&labels)?;
+    if labels.contains_key(ENCRYPTION_LABEL) && args.secret.is_none() {
+        let volume = human::name(&args.name);
+        return Err(Failure::usage(format!("{volume} is encrypted: add --secret")));
+    }
     let is_new = |label: &str| labels.get(label) != found.volume.labels.get(label);
     if is_new(NAMESPACE_LABEL) || is_new(CLAIM_LABEL) {
         check_new_claim(&found, args.save)?;
@@ -151,6 +164,9 @@ fn gather(context: &CommandContext, found: &VolumeDetails, args: &Args) -> Resul
         (TOPOLOGY_LABEL, &args.topology),
     ] {
         labels.extend(flag.clone().map(|value| (label.to_owned(), value)));
+    }
+    if args.secret.is_some() {
+        labels.entry(ENCRYPTION_LABEL.to_owned()).or_insert_with(|| KEY_IN_SECRET.to_owned());
     }
     Ok(labels)
 }

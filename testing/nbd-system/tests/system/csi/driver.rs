@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use nbd_csi::v1::volume_capability::access_mode::Mode;
 use nbd_csi::v1::volume_capability::{AccessMode, AccessType, MountVolume};
@@ -49,15 +49,23 @@ impl Site {
         self.driver_with(api_port, &[])
     }
 
-    /// No device manager runs, so this driver never touches a device of the host.
     pub(super) fn driver_with(&self, api_port: u16, flags: &[&str]) -> Driver {
+        self.driver_from(nbdctl().stderr(Stdio::inherit()), api_port, flags)
+    }
+
+    /// No device manager runs, so this driver never touches a device of the host.
+    pub(super) fn driver_from(
+        &self,
+        command: &mut Command,
+        api_port: u16,
+        flags: &[&str],
+    ) -> Driver {
         let [socket, state] = ["csi.sock", "devices"].map(|it| self.cluster.directory().join(it));
-        let mut command = nbdctl();
         command.args(["service", "nbd-csi", "--controller", "--node-id=a", "--retry-for=0s"]);
         command.arg(format!("--server=127.0.0.1:{api_port}")).args(flags);
         command.arg(format!("--nbd=127.0.0.1:{}", self.balancer.nbd_address().1));
         command.arg("--endpoint").arg(&socket).arg("--state-dir").arg(state);
-        let driver = Driver { process: command.stderr(Stdio::inherit()).spawn().unwrap(), socket };
+        let driver = Driver { process: command.spawn().unwrap(), socket };
         wait_until("the driver", || UnixStream::connect(&driver.socket).is_ok());
         driver
     }
@@ -145,11 +153,16 @@ impl Driver {
     }
 
     pub(super) fn stage(&self, id: &str, mode: Mode) -> Result<()> {
+        self.stage_with(id, mode, &[])
+    }
+
+    pub(super) fn stage_with(&self, id: &str, mode: Mode, secrets: &[(&str, &str)]) -> Result<()> {
         let request = v1::NodeStageVolumeRequest {
             volume_id: id.into(),
             staging_target_path: self.socket.with_extension("stage").display().to_string(),
             volume_capability: Some(capability("", mode)),
             volume_context: map(&[]),
+            secrets: map(secrets),
         };
         self.call("Node/NodeStageVolume", request)
     }
@@ -182,7 +195,7 @@ pub(super) fn claim(name: &str, required_bytes: i64) -> CreateVolumeRequest {
 }
 
 pub(super) fn clone_of(source: &str, claim: CreateVolumeRequest) -> CreateVolumeRequest {
-    let r#type = Some(if source.contains('@') {
+    let r#type = Some(if source.trim_end_matches("@luks").contains('@') {
         Type::Snapshot(SnapshotSource { snapshot_id: source.into() })
     } else {
         Type::Volume(VolumeSource { volume_id: source.into() })

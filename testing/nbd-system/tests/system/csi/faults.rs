@@ -13,6 +13,7 @@ use nbd_testkit::process::{Signal, send_signal};
 use tonic::{Code, Result};
 
 use super::driver::{Driver, MIB, Site, assert_refused, claim, clone_of, map};
+use super::groups::ids;
 
 #[test]
 fn an_outage_is_never_not_found() {
@@ -107,6 +108,26 @@ impl Trap {
             passes
         })
     }
+
+    /// Kills the driver after `step` responses, and repeats the call. Also returns whether it did.
+    fn interrupt<T>(
+        &self,
+        step: i32,
+        driver: &mut Driver,
+        restart: impl Fn() -> Driver,
+        call: impl Fn(&Driver) -> Result<T>,
+    ) -> (T, bool) {
+        self.pid.store(driver.process.id(), SeqCst);
+        self.responses_left.store(step, SeqCst);
+        let mut result = call(driver);
+        let was_killed = self.responses_left.load(SeqCst) < 0;
+        if was_killed {
+            driver.process.wait().unwrap();
+            *driver = restart();
+            result = call(driver);
+        }
+        (result.unwrap(), was_killed)
+    }
 }
 
 #[test]
@@ -117,16 +138,7 @@ fn each_call_can_be_repeated_after_a_kill_at_each_step() {
     for step in 0.. {
         let mut kills = 0;
         let mut interrupt = |call: &dyn Fn(&Driver) -> Result<()>| {
-            trap.pid.store(driver.process.id(), SeqCst);
-            trap.responses_left.store(step, SeqCst);
-            let mut result = call(&driver);
-            if trap.responses_left.load(SeqCst) < 0 {
-                driver.process.wait().unwrap();
-                driver = site.driver_at(port);
-                result = call(&driver);
-                kills += 1;
-            }
-            result.unwrap();
+            kills += u32::from(trap.interrupt(step, &mut driver, || site.driver_at(port), call).1);
         };
         let (volume, snapshot, clone) = ("kubernetes/a", "kubernetes/a@monday", "kubernetes/b");
         let mut restore = clone_of(snapshot, claim("b", 40 * MIB));
@@ -147,6 +159,33 @@ fn each_call_can_be_repeated_after_a_kill_at_each_step() {
         assert!(site.names("volumes").is_empty(), "after step {step}");
         if kills == 0 {
             return assert!(step > 4, "a deletion has more steps than {step}");
+        }
+    }
+}
+
+#[test]
+fn a_call_for_a_group_can_be_repeated_after_a_kill_at_each_step() {
+    let (site, trap) = (Site::start(), Arc::new(Trap::default()));
+    let port = Arc::clone(&trap).listen(site.control.http_address());
+    let start = || site.driver_at(port);
+    let mut driver = start();
+    for step in 0.. {
+        trap.responses_left.store(i32::MAX, SeqCst);
+        let volumes = site.two_claims(&driver);
+        let (group, _) =
+            trap.interrupt(step, &mut driver, start, |it| it.take_group("monday", &volumes));
+        let sizes = Vec::from_iter(group.snapshots.iter().map(|it| it.size_bytes));
+        assert_eq!(sizes, [20_000_000, 30 * MIB], "after step {step}");
+        trap.responses_left.store(i32::MAX, SeqCst);
+        for volume in &volumes {
+            driver.delete(volume).unwrap();
+        }
+        let (id, members) = ids(&group);
+        let ((), was_killed) =
+            trap.interrupt(step, &mut driver, start, |it| it.delete_group(&id, &members));
+        assert!(site.names("volumes").is_empty(), "after step {step}");
+        if !was_killed {
+            return assert!(step > 8, "taking a group has more steps than {step}");
         }
     }
 }

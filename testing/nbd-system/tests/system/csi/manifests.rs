@@ -24,7 +24,7 @@ fn create(driver: &Driver) -> String {
 }
 
 /// The PersistentVolume and the claim, which must name each other.
-fn manifest(site: &Site, words: &str) -> [Value; 2] {
+pub(super) fn manifest(site: &Site, words: &str) -> [Value; 2] {
     let output = site.run(&format!("volume manifest {words} --json"), 0);
     let list: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
     let (volume, claim) = (&list["items"][0], &list["items"][1]);

@@ -1,7 +1,10 @@
 //! Writes a PersistentVolume and its claim.
 
 use nbd_api::Volume;
-use nbd_api::kubernetes::{MIGRATABLE, MOUNT_OPTIONS_LABEL, TOPOLOGY_LABEL, requested_size};
+use nbd_api::kubernetes::{
+    Handle, MIGRATABLE, MOUNT_OPTIONS_LABEL, TOPOLOGY_LABEL, requested_size,
+};
+use nbd_mount::HEADER_BYTES;
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -14,11 +17,13 @@ pub(super) fn build(volume: &Volume, claim: &Claim<'_>, args: &Args) -> [Value; 
     let name = format!("cinderblock-{:032x}", xxh3_128(identity.as_bytes()));
     let reference = json!({"namespace": claim.namespace, "name": claim.name});
     let mode = if claim.file_system.is_some() { "Filesystem" } else { "Block" };
+    let handle = Handle { volume: &volume.name, is_encrypted: args.secret.is_some() };
+    let size = volume.size.saturating_sub(if handle.is_encrypted { HEADER_BYTES } else { 0 });
     let mut spec = json!({
         "accessModes": claim.access_modes,
-        "capacity": {"storage": quantity(volume.size)},
+        "capacity": {"storage": quantity(size)},
         "claimRef": reference,
-        "csi": {"driver": args.driver_name, "volumeHandle": volume.name},
+        "csi": {"driver": args.driver_name, "volumeHandle": handle.to_string()},
         "persistentVolumeReclaimPolicy": args.reclaim_policy,
         "storageClassName": claim.class,
         "volumeMode": mode,
@@ -27,6 +32,12 @@ pub(super) fn build(volume: &Volume, claim: &Claim<'_>, args: &Args) -> [Value; 
         spec["csi"]["fsType"] = file_system.into();
         if let Some(options) = claim.labels.get(MOUNT_OPTIONS_LABEL) {
             spec["mountOptions"] = options.split_whitespace().collect();
+        }
+    }
+    if let Some(secret) = &args.secret {
+        let namespace = args.secret_namespace.as_ref().unwrap_or(&claim.namespace);
+        for field in ["nodeStageSecretRef", "nodePublishSecretRef"] {
+            spec["csi"][field] = json!({"name": secret, "namespace": namespace});
         }
     }
     if claim.access_modes.contains(&MANY_WRITERS) {
@@ -39,7 +50,7 @@ pub(super) fn build(volume: &Volume, claim: &Claim<'_>, args: &Args) -> [Value; 
         spec["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [term]}});
     }
     // The user's own manifest of the claim could not lower a rounded size again.
-    let requested = requested_size(claim.labels, volume.size).unwrap_or(volume.size);
+    let requested = requested_size(claim.labels, volume.size).unwrap_or(size).min(size);
     let claim_spec = json!({
         "accessModes": claim.access_modes,
         "resources": {"requests": {"storage": quantity(requested)}},
