@@ -8,6 +8,9 @@ use nbd_model::writer::SINGLE_WRITER_START;
 use tonic::{Code, Status};
 
 pub(crate) fn of_api(error: nbd_api_client::Error) -> Status {
+    if error.problem().is_some_and(|it| it.detail.starts_with("unknown path")) {
+        return Status::unavailable("the control API does not know this request: upgrade it");
+    }
     let code = match error.problem_type() {
         Some(ProblemType::NotFound) => Code::NotFound,
         Some(ProblemType::Invalid | ProblemType::Malformed) => Code::InvalidArgument,

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use nbd_api::kubernetes::Handle;
 use nbd_api::{CreateSnapshotGroup, Snapshot, SnapshotGroup, UpdateSnapshot};
 use nbd_api_client::requests;
-use nbd_model::limits::GROUP_VOLUMES_MAX;
-use tonic::{Result, Status};
+use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
+use tonic::{Code, Result, Status};
 use tracing::info;
 
 use super::delete::is_disowned;
@@ -113,10 +113,13 @@ impl Controller {
         let mut labels = parameters::labels(given);
         labels.insert(CREATED_BY.to_owned(), DRIVER.to_owned());
         labels.insert(REQUEST.to_owned(), summary);
-        volumes.iter().try_for_each(|volume| self.live_volume(volume).map(drop))?;
+        let identify =
+            |name: &String| self.live_volume(name).map(|it| (name.clone(), it.volume.id));
+        let volume_ids = volumes.iter().map(identify).collect::<Result<_>>()?;
         let body = CreateSnapshotGroup {
             name: name.to_owned(),
             volumes,
+            volume_ids,
             labels,
             ..CreateSnapshotGroup::default()
         };
@@ -145,8 +148,10 @@ impl Controller {
         if !u64::from_str_radix(id, 16).is_ok_and(|it| it != 0 && format!("{it:016x}") == id) {
             return Ok(None);
         }
-        let found = self.api.look_up(&requests::snapshot_group(id)).map_err(of_api)?;
-        let Some(mut group) = found else { return Ok(None) };
+        let mut group = match self.api.ask(&requests::snapshot_group(id)).map_err(of_api) {
+            Err(status) if status.code() == Code::NotFound => return Ok(None),
+            found => found?,
+        };
         group.complete &= !group.snapshots.iter().any(is_disowned);
         group.snapshots.retain(|it| !is_disowned(it));
         Ok(Some(group).filter(|group| !group.snapshots.is_empty()))
@@ -168,11 +173,11 @@ fn sources(ids: &[String]) -> Result<Sources<'_>> {
 }
 
 fn check_count(field: &str, ids: &[String]) -> Result<()> {
-    if ids.len() <= GROUP_VOLUMES_MAX {
+    if ids.len() <= SNAPSHOT_VOLUMES_MAX {
         return Ok(());
     }
     Err(Status::invalid_argument(format!(
-        "{field} has {} entries, but a group has at most {GROUP_VOLUMES_MAX}: select fewer claims",
+        "{field} has {} entries, but a group has at most {SNAPSHOT_VOLUMES_MAX}: select fewer",
         ids.len()
     )))
 }
@@ -202,5 +207,23 @@ fn group_view(id: &str, mut snapshots: Vec<v1::Snapshot>) -> v1::VolumeGroupSnap
         creation_time: snapshots.first().and_then(|it| it.creation_time),
         snapshots,
         ready_to_use: true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_api_client::Client;
+    use nbd_testkit::{ScriptedReply, ScriptedServer};
+
+    use super::*;
+
+    #[test]
+    fn a_control_api_without_groups_does_not_prove_that_a_group_is_gone() {
+        let problem = r#"{"type": "/problems/not-found", "title": "Not found", "status": 404,
+            "detail": "unknown path: see /docs for the API reference"}"#;
+        let server = ScriptedServer::start([ScriptedReply::new(404, problem)]);
+        let client = Client::new(server.url.parse().unwrap(), None, None).unwrap();
+        let status = Controller::new(client, None).group("0000000000000001").unwrap_err();
+        assert!(status.message().contains("upgrade"), "{status}");
     }
 }
