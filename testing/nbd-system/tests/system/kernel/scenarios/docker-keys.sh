@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Follows docker.sh.
-KEYS=$NBD_DOCKER_KEY_DIR/shop
+SHOP=$NBD_DOCKER_KEY_DIR/shop
 has_no_mapping || die "a mapping remains"
 
 step "a missing key, or a name outside the directory of keys, creates nothing"
@@ -25,19 +25,19 @@ nbdctl volume clone docker/secret docker/bad --label cinderblock/encryption=../k
 refuses 1 key call Mount bad a
 
 step "a wrong key changes nothing, and an earlier one is replaced"
-random_text > "$KEYS/key"
+random_text > "$SHOP/key"
 refuses 1 "no listed key" call Mount secret a
 wait_for has_devices 0
 is_unchanged docker/secret
-echo "$KEY" > "$KEYS/previous-1"
+echo "$KEY" > "$SHOP/previous-1"
 call Mount secret a
 grep -q "$TEXT" "$POINTS/secret/data/text"
-fits "$(< "$KEYS/key")" docker/secret
+fits "$(< "$SHOP/key")" docker/secret
 has_slots docker/secret 1
-if grep -rlF -e "$KEY" -f "$KEYS/key" /tmp/*.log /run/cinderblock; then die "a file has a key"; fi
+if grep -rlF -e "$KEY" -f "$SHOP/key" /tmp/*.log /run/cinderblock; then die "a file has a key"; fi
 
 step "unmounting and deleting need no key"
-rm -r "$KEYS"
+rm -r "$SHOP"
 call Unmount secret a
 docker volume rm bad secret
 wait_for has_devices 0

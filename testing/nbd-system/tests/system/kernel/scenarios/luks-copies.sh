@@ -51,6 +51,8 @@ other nbdctl restore repo kubernetes/db --as restored
 other has_label restored
 refuses 2 "No key" other fits "$NEW_KEY" restored
 other by_hand restored opened "$KEY" read_mapping
+other nbdctl restore images kubernetes/db --as from-image
+other fits "$KEY" from-image
 
 step "the next backup has only the changes, and is served without the volume's key"
 nbdctl backup repo kubernetes/db

@@ -18,7 +18,7 @@ start_node() { "${REPLICA[@]}" &>> /tmp/node.log & NODE_PID=$!; wait_for reports
 stop_node() { kill "$NODE_PID"; wait "$NODE_PID"; }
 is_refused() {
     find /mnt > /tmp/files
-    refuses 1 require-encrypted-disk timeout 60 "${REPLICA[@]}"
+    refuses 75 require-encrypted-disk timeout 60 "${REPLICA[@]}"
     find /mnt | diff /tmp/files - || die "the node has created files"
 }
 new_disk() { truncate -s "$2" "$1"; losetup --find --show "$1"; }
@@ -42,7 +42,7 @@ echo "$TEXT" | nbdcopy - "nbd://$NBDCTL_NBD/plain"
 truncate -s 4M /tmp/volume
 format_by_hand "$KEY" /tmp/volume
 DEV=/tmp/volume opened "$KEY" dd if=/tmp/cluster.toml of=/dev/mapper/manual conv=fsync status=none
-nbdctl import /tmp/volume encrypted --create
+nbdctl import /tmp/volume encrypted --create --format raw
 stop_node
 grep -rqF "$TEXT" /mnt/crypt
 
