@@ -243,7 +243,8 @@ impl<S: Shards> Caller<'_, S> {
         }
         // Nobody else confirms the first snapshot, so the cut has failed. This ends the holds too.
         self.step(CutStep::Discard, &taken).await;
-        Err(failure.unwrap_or(Failure::Changed))
+        // The name may only be reserved, even by this request. Round 1 tells these cases apart.
+        Err(failure.filter(|it| !matches!(it, Failure::NameTaken(_))).unwrap_or(Failure::Changed))
     }
 
     /// Confirms the first snapshot. If that is gone, discards the others and returns `false`.

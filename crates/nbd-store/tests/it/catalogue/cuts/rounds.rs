@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use nbd_model::cut::protocol::{self, Failure, Group, NewGroup, Shards};
-use nbd_model::cut::{Call, CutId, HOLDS, Reply};
+use nbd_model::cut::{Call, Cut, CutId, HOLDS, Reply, TakeCut};
 use nbd_model::{
     CommandError, FormatLevel, Labels, Outcome, Rejection, ShardId, encode_create_volume,
     encode_delete_snapshot, encode_resize_volume, encode_set_format_level,
@@ -171,6 +171,22 @@ fn a_cut_is_repeated_with_longer_holds_while_a_volume_changes() {
         assert_eq!(group.map(|it| it.attempts as usize), attempts);
         assert_eq!(stores.holds.take(), HOLDS[..attempts.unwrap_or(3)]);
     }
+}
+
+#[test]
+fn a_name_that_only_a_late_take_reserves_is_not_reported_as_taken() {
+    let stores = Stores::new();
+    let (first, shard) = stores.request.volumes[1];
+    let cut = Cut { id: CutId::new(1).unwrap(), size: 1, first, first_shard: shard };
+    let result = stores.take(&|call| {
+        // The first two attempts have 6 calls each, and lose their takes.
+        if call == 15 {
+            let late = TakeCut { cut, name: "s".to_owned(), ..super::take_of(&[first]) };
+            stores.cluster.apply(shard, late.encode().unwrap());
+        }
+        !matches!(call, 3..6 | 9..12)
+    });
+    assert_eq!((result, stores.counts()), (Err(Failure::Changed), (0, 1)));
 }
 
 #[test]
