@@ -68,7 +68,7 @@ impl Survey {
 
         // Killed runs leave snapshots, which must not pile up until the volume's limit.
         let chosen = options.snapshot.as_ref();
-        let (mut old_snapshots, unnamed): (Vec<_>, Vec<_>) = own
+        let (old_snapshots, unnamed): (Vec<_>, Vec<_>) = own
             .into_iter()
             .filter(|_| chosen.is_none())
             .partition(|it| base.iter().chain(&partial).any(|named| named.snapshot == *it));

@@ -127,15 +127,17 @@ impl Pass {
         }
     }
 
-    /// Volumes that have failed before come last. Unfinished ones wait for a later pass.
+    /// Volumes that have failed before come last. Unfinished ones wait for a later pass, but fail a
+    /// group.
     fn plan(&self, volumes: &mut [Volume]) -> Queue {
         let coverage = &self.job.coverage;
         volumes.sort_by_cached_key(|it| (coverage.behind_since(it).is_some(), it.created, key(it)));
-        let ready = volumes.iter().filter(|volume| volume.fill.is_none());
+        let together = self.job.settings.together;
+        let ready = volumes.iter().filter(|volume| together || volume.fill.is_none());
         let mut tally = self.tally.lock();
         tally.begin(ready.clone().map(key).collect());
         // One volume without a backup needs a new group of all.
-        let repeats = self.job.settings.together && tally.note.tried < tally.note.total;
+        let repeats = together && tally.note.tried < tally.note.total;
         if repeats {
             tally.note.tried = 0;
         }

@@ -14,7 +14,7 @@ use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
 use super::identity::origin;
 use super::incremental::{Run, explain};
 use super::source::VolumeSource;
-use super::{Selected, skip};
+use super::{IS_STANDBY, Selected, refusal, skip, why_incomplete};
 use crate::FailureKind::{NotFound, Other};
 use crate::repository::{as_successor, follow};
 use crate::snapshots::unique_name;
@@ -47,6 +47,10 @@ impl Run<'_> {
             let Some(volume) = volume.filter(|it| origin(it) == origin(&listed)) else {
                 return Err(Failure::new(NotFound, "it was deleted or renamed").of(&listed.name));
             };
+            // The other volumes would form a complete group, and displace the true ones.
+            if let Some(why) = why_incomplete(&volume).filter(|why| *why != IS_STANDBY) {
+                return Err(refusal(why).of(&volume.name));
+            }
             match shared.why_unfit()(&volume) {
                 Some(why) => skip(self.selection, &volume, why, &cluster.progress)
                     .map_err(|failure| failure.of(&volume.name))?,

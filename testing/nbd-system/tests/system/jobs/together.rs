@@ -1,7 +1,9 @@
 //! `--together`, for `nbdctl backup` and for jobs.
 
+use std::io::Write as _;
 use std::process::Stdio;
 
+use nbd_testkit::noise;
 use nbd_testkit::process::{Signal, send_signal};
 
 use super::support::{Shell, Site};
@@ -104,4 +106,22 @@ fn a_group_has_at_most_64_volumes() {
         shell.prints(line, code, "at most 64 volumes");
     }
     assert_eq!(shell.column(LIST, "id").len(), 64);
+}
+
+#[test]
+fn an_unfinished_volume_fails_the_whole_group() {
+    let (_site, shell) = shop();
+    shell.run("job add nightly --repo offsite --every 7d -l app=shop --keep last:1 --together");
+    shell.run("job run nightly --wait");
+    let before = only_group(&shell);
+    let mut import = shell.command("import - log --overwrite");
+    let mut child = import.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    child.stdin.as_mut().unwrap().write_all(&noise(1, 3 << 20)).unwrap();
+    shell.wait("volume show log", |it| it["fill"].is_object());
+    child.kill().unwrap();
+    child.wait().unwrap();
+
+    shell.prints(&format!("{BACKUP} -l app=shop --keep last:1"), 3, "unfinished");
+    shell.prints("job run nightly --wait", 1, "unfinished");
+    assert_eq!(shell.column(LIST, "group"), [before.as_str(); 2]);
 }
