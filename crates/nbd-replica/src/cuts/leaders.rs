@@ -164,8 +164,8 @@ impl Shards for CutCalls<'_> {
         }
         let Ok(result) = timeout(CALL_TIMEOUT, self.leaders.send(shard, &call)).await else {
             return Err(Status::unavailable(format!(
-                "shard {shard} does not answer, and a group needs the shards of all its volumes: \
-                 check `nbdctl health`, and try again"
+                "shard {shard} does not answer, or still waits for a checkpoint: check `nbdctl \
+                 health`, and try again"
             )));
         };
         let malformed = || Status::internal(format!("the reply of shard {shard} is malformed"));
