@@ -34,6 +34,13 @@ inside nbdctl mount "$VOLUME" /mnt/db --size 64MiB --at-boot
 inside nbdctl mount "$VOLUME" /mnt/db --size 64MiB --at-boot
 inside sh -c 'echo kept > /mnt/db/file'
 inside systemctl start app
+KEY=$(< /proc/sys/kernel/random/uuid)
+echo "$KEY" > /tmp/key
+mount_secret() { inside nbdctl mount secret /mnt/secret --size 32MiB --at-boot --key-file "$1"; }
+refuses 64 "on a disk" mount_secret /dev/stdin < /tmp/key
+mount_secret /tmp/key
+inside cp /mnt/db/file /mnt/secret
+if grep -rlF "$KEY" /etc/cinderblock $UNITS; then die "a file has the key"; fi
 
 step "shutdown stops the user, then the mount, and then the device manager"
 shut_down
@@ -52,6 +59,10 @@ unit_is inactive app
 refuses 3 "at each boot" inside nbdctl mount other /mnt/db
 mark start-balancer
 wait_for unit_is active app
+wait_for unit_is active nbd-mount-mnt-secret.service
+inside grep -q kept /mnt/secret/file
+inside nbdctl umount secret
+wait_for nbdctl volume rm secret --yes
 
 step "the unit neither creates nor formats a volume"
 inside systemctl stop $UNIT
