@@ -14,8 +14,8 @@ plain stage plain
 plain unstage plain
 for kind in ext4 block; do
     use $kind
-    refuses 5 "" stage db
-    refuses 5 "" publish db /run/pods/db
+    failed_precondition "must not contain @" stage db
+    failed_precondition "must not contain @" publish db /run/pods/db
 done
 wait_for has_no_device
 [ "$(allocated db)" = 0 ]
