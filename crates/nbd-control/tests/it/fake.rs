@@ -499,6 +499,20 @@ impl Control for Node {
         unimplemented()
     }
 
+    async fn create_snapshot_group(
+        &self,
+        _: Request<v1::CreateSnapshotGroupRequest>,
+    ) -> Result<GrpcResponse<v1::CreateSnapshotGroupReply>, Status> {
+        unimplemented()
+    }
+
+    async fn step_cut(
+        &self,
+        _: Request<v1::StepCutRequest>,
+    ) -> Result<GrpcResponse<v1::StepCutReply>, Status> {
+        unimplemented()
+    }
+
     async fn get_snapshot(
         &self,
         _: Request<v1::GetSnapshotRequest>,
