@@ -15,7 +15,7 @@ use super::problem::{ErrorResponse, incomplete, require_any_shard};
 use super::scope::Scope;
 use super::snapshots::{Position, fetch, id_of};
 use super::state::{Deadline, now_ms};
-use super::views::{Found, id_text, snapshot_view};
+use super::views::{Found, id_text, snapshot_view, volume_view};
 use super::volumes::{check_managed, labelled};
 use crate::cluster::{CallError, Conflict, Route};
 use crate::limits::{GROUP_EXTRA_TIME, OVERVIEW_DEADLINE};
@@ -171,16 +171,33 @@ async fn named(
     Ok(volumes)
 }
 
+/// Leaves out the deleted claims of Kubernetes. They keep their labels, and would stay for as long
+/// as they get new snapshots.
 async fn selected(api: &Scope, labels: Labels) -> Result<Volumes, ErrorResponse> {
-    let page = labelled(api, &api.prefix(), &labels, None, SNAPSHOT_VOLUMES_MAX + 1).await?;
-    if page.items.len() > SNAPSHOT_VOLUMES_MAX {
-        let detail = format!("selects more than {SNAPSHOT_VOLUMES_MAX} volumes: add a label");
-        return Err(ErrorResponse::invalid("/selector", detail));
+    let (mut volumes, mut after) = (Volumes::new(), None);
+    loop {
+        let page = labelled(api, &api.prefix(), &labels, after, SNAPSHOT_VOLUMES_MAX + 1).await?;
+        after = page.items.last().filter(|_| page.more).map(|(_, volume)| volume.name.clone());
+        for (shard, volume) in page.items {
+            let id = volume.id;
+            if !volume_view(shard, volume).is_deleted_claim() {
+                volumes.insert(id, shard);
+            }
+        }
+        if volumes.len() > SNAPSHOT_VOLUMES_MAX {
+            let detail = format!("selects more than {SNAPSHOT_VOLUMES_MAX} volumes: add a label");
+            return Err(ErrorResponse::invalid("/selector", detail));
+        }
+        if let Some(&shard) = page.missing.first() {
+            return Err(silent(
+                shard,
+                "a selector needs all shards; try again, or name the volumes",
+            ));
+        }
+        if after.is_none() {
+            return Ok(volumes);
+        }
     }
-    if let Some(&shard) = page.missing.first() {
-        return Err(silent(shard, "a selector needs all shards; try again, or name the volumes"));
-    }
-    Ok(page.items.into_iter().map(|(shard, volume)| (volume.id, shard)).collect())
 }
 
 /// A timeout names the first volume's shard, although its leader may have waited for another one.

@@ -114,7 +114,7 @@ fn bad_input_changes_nothing() {
 }
 
 #[test]
-fn a_selector_takes_64_volumes_and_no_more() {
+fn a_selector_takes_up_to_64_volumes_and_no_deleted_claim() {
     let site = Site::start();
     for number in 2..65 {
         let body = json!({"name": format!("v{number}"), "labels": {"app": "shop"}}).to_string();
@@ -122,6 +122,10 @@ fn a_selector_takes_64_volumes_and_no_more() {
     }
     site.shows("snapshot group s --selector app=shop", 64, "more than 64 volumes");
     site.run("volume rm v64");
+    let labels = "--label app=shop --label cinderblock/deleted=true";
+    for claim in ["claim-1", "claim-2"] {
+        site.run(&format!("volume create {claim} --size 4KiB {labels}"));
+    }
     let id = site.take("s --selector app=shop");
     site.shows("snapshot groups", 0, "complete 64/64");
     site.run(&format!("snapshot rm --group {id}"));
