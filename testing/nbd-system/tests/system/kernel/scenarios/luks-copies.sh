@@ -80,6 +80,7 @@ wait_for nbdctl volume rename kubernetes/copy kubernetes/renamed
 nbdctl cluster set --keep-deleted 1d
 delete renamed
 nbdctl volume undelete kubernetes/renamed
+nbdctl cluster set --placement auto
 wait_for nbdctl shard split 0
 has_text renamed
 
