@@ -102,7 +102,7 @@ kill -9 $import
 exec 8>&-
 kill_driver
 start_driver --nbd "$SERVER0" --retry-for 0s
-failed_precondition unfinished stage filled
+refuses 14 import stage filled
 [ "$(allocated filled)" = 0 ]
 kill_driver
 start_driver --nbd "$SERVER0"
