@@ -158,9 +158,8 @@ impl Node {
         let read_only = access.read_only;
         if let Some(file_system) = access.file_system {
             let flags = access.mount_flags.to_vec();
-            let options =
-                MountOptions { file_system, read_only, flags, retry_for, keys: keys.cloned() };
-            return self.mounter.mount(volume, path, &options);
+            let options = MountOptions { file_system, read_only, flags, retry_for };
+            return self.mounter.mount_with_keys(volume, path, &options, keys);
         }
         if let Some(mount) = mounts::at(path)? {
             return Err(Error::Occupied(mount.point));

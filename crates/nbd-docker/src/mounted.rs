@@ -185,9 +185,8 @@ impl Mounted {
         let mount = |file_system| {
             // With this option, systemd unmounts before it stops the network.
             let flags = vec!["_netdev".to_owned()];
-            let keys = content.keys.clone();
-            let options = MountOptions { file_system, read_only: false, flags, retry_for, keys };
-            self.mounter.mount(&volume, &point, &options)
+            let options = MountOptions { file_system, read_only: false, flags, retry_for };
+            self.mounter.mount_with_keys(&volume, &point, &options, content.keys.as_ref())
         };
         // The mounter replaces what has failed, but does not see the mounts of containers.
         let present = mounts::at(&point)?;

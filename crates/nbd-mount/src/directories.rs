@@ -142,21 +142,15 @@ impl Directories {
         }
         let file_system = request.file_system.or(found).unwrap_or_default();
         let (read_only, flags) = (request.target.read_only, request.flags.to_vec());
-        let mut options = MountOptions {
-            file_system,
-            read_only,
-            flags,
-            retry_for: Duration::ZERO,
-            keys: keys.cloned(),
-        };
+        let mut options = MountOptions { file_system, read_only, flags, retry_for: Duration::ZERO };
         // systemd then unmounts it before the network and the device manager stop.
         options.flags.push("_netdev".to_owned());
-        match self.mounter.mount_device(attached, path, &options) {
+        match self.mounter.mount_device(attached, path, &options, keys) {
             Ok(()) if found.is_none() => Ok(Outcome::Formatted(file_system)),
             Ok(()) => Ok(Outcome::Mounted),
             Err(Error::Program { .. }) if read_only => {
                 options.flags.push("norecovery".to_owned());
-                self.mounter.mount_device(attached, path, &options)?;
+                self.mounter.mount_device(attached, path, &options, keys)?;
                 Ok(Outcome::WithoutJournal)
             }
             Err(error) => Err(error),

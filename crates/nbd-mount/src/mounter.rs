@@ -24,8 +24,6 @@ pub struct MountOptions {
     pub flags: Vec<String>,
     /// How long to wait for a server, or for another writer to lose the volume.
     pub retry_for: Duration,
-    /// With keys, the volume must be encrypted or blank. Without, it must not be encrypted.
-    pub keys: Option<Keys>,
 }
 
 impl Mounter {
@@ -35,8 +33,23 @@ impl Mounter {
     /// # Errors
     /// The volume is missing, has another writer or has other content, or `path` is occupied.
     pub fn mount(&self, volume: &str, path: &Path, options: &MountOptions) -> Result<(), Error> {
+        self.mount_with_keys(volume, path, options, None)
+    }
+
+    /// As [`Self::mount`]. With keys, the volume must be encrypted or blank. Without keys, it must
+    /// not be encrypted.
+    ///
+    /// # Errors
+    /// Also if no key fits.
+    pub fn mount_with_keys(
+        &self,
+        volume: &str,
+        path: &Path,
+        options: &MountOptions,
+        keys: Option<&Keys>,
+    ) -> Result<(), Error> {
         let MountOptions { file_system, read_only, .. } = *options;
-        if options.keys.is_some() {
+        if keys.is_some() {
             luks::require_support()?;
         }
         let must_start_anew = match self.mounted_at(volume, path)? {
@@ -56,13 +69,13 @@ impl Mounter {
         if must_start_anew {
             self.unmount(volume, path)?;
         }
-        match self.attach_and_mount(volume, read_only, path, options) {
+        match self.attach_and_mount(volume, read_only, path, options, keys) {
             // The clone of a mounted volume has its newest data in the journal. Only a writable
             // device can replay that, and a read-only mount does so.
             Err(Error::Program { program, .. }) if read_only && program != luks::PROGRAM => {
-                self.attach_and_mount(volume, false, path, options)?;
+                self.attach_and_mount(volume, false, path, options, keys)?;
                 self.unmount(volume, path)?;
-                self.attach_and_mount(volume, true, path, options)
+                self.attach_and_mount(volume, true, path, options, keys)
             }
             mounted => mounted,
         }
@@ -74,6 +87,7 @@ impl Mounter {
         as_reader: bool,
         path: &Path,
         options: &MountOptions,
+        keys: Option<&Keys>,
     ) -> Result<(), Error> {
         let attached =
             self.attach_with(volume, as_reader, BLOCK_BYTES as u64, options.retry_for)?;
@@ -82,10 +96,10 @@ impl Mounter {
         } else {
             Writes::KeysAndFormat(Some(options.file_system))
         };
-        let unlocked = options.keys.as_ref().map(|keys| self.unlock(&attached, keys, writes));
+        let unlocked = keys.map(|keys| self.unlock(&attached, keys, writes));
         unlocked
             .transpose()
-            .and_then(|_| self.mount_device(&attached, path, options))
+            .and_then(|_| self.mount_device(&attached, path, options, keys))
             .inspect_err(|_| self.undo_attach(&attached))
     }
 
@@ -95,12 +109,13 @@ impl Mounter {
         attached: &Attached,
         path: &Path,
         options: &MountOptions,
+        keys: Option<&Keys>,
     ) -> Result<(), Error> {
         let MountOptions { file_system, read_only, .. } = *options;
-        let disk = lock_content(attached, options.keys.is_some())?;
+        let disk = lock_content(attached, keys.is_some())?;
         if mounts::at(path)?.is_none_or(|mount| mount.device() != Some(attached.device)) {
             if !disk.is_claimed() {
-                if options.keys.is_some() {
+                if keys.is_some() {
                     format::require(&disk, file_system)?;
                 } else {
                     format::ensure(&disk, file_system, read_only, || self.is_blank(attached))?;
