@@ -5613,12 +5613,18 @@ pub mod control_server {
             request: Request<super::CreateSnapshotGroupRequest>,
         ) -> impl Future<
             Output = Result<Response<super::CreateSnapshotGroupReply>, Status>,
-        > + Send;
+        > + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
         /// One round of `CreateSnapshotGroup` in one shard. Only nodes call it.
         fn step_cut(
             &self,
             request: Request<super::StepCutRequest>,
-        ) -> impl Future<Output = Result<Response<super::StepCutReply>, Status>> + Send;
+        ) -> impl Future<Output = Result<Response<super::StepCutReply>, Status>> + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
         /// Looks up a snapshot by id.
         fn get_snapshot(
             &self,
