@@ -62,8 +62,12 @@ impl Disk {
 
     pub(crate) fn read(&self, offset: u64) -> Result<Block, Error> {
         let mut block = [0; BLOCK_BYTES];
-        self.file.read_exact_at(&mut block, offset).map_err(Error::file(&self.path))?;
+        self.read_into(offset, &mut block)?;
         Ok(block)
+    }
+
+    pub(crate) fn read_into(&self, offset: u64, bytes: &mut [u8]) -> Result<(), Error> {
+        self.file.read_exact_at(bytes, offset).map_err(Error::file(&self.path))
     }
 
     /// Stores the block durably, after all earlier writes.

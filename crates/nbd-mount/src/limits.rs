@@ -30,6 +30,9 @@ pub(crate) const TRIM_PAUSE: Duration = Duration::from_millis(100);
 /// The start of an encrypted volume, which holds its LUKS2 header. This is room for 8 keys.
 pub const HEADER_BYTES: u64 = 2 << 20;
 
+/// A header is copied in parts of this size. The allocator would keep a larger buffer per thread.
+pub(crate) const HEADER_PART_BYTES: usize = 64 << 10;
+
 /// A shorter key is easy to guess. The prompt of `cryptsetup` takes no longer one.
 pub(crate) const KEY_BYTES_MIN: usize = 16;
 pub(crate) const KEY_BYTES_MAX: usize = 512;

@@ -105,6 +105,7 @@ fn make(
     cryptsetup::format(disk, &keys.current, BLOCK_BYTES as u64)?;
     let header = Header::read(disk)?;
     slots::find(&header, keys, |key, slot| mapping.open(disk, &header, key, slot, false))?;
+    drop(header);
     let decrypted = mapping.lock()?;
     file_system.make(&decrypted, Background::Noise)?;
     decrypted.sync()?;

@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{MemfdFlags, memfd_create};
 
@@ -20,16 +21,21 @@ pub(super) const CIPHER: &str = "aes-xts-plain64";
 /// The exit code for a key that does not fit.
 const WRONG_KEY: i32 = 2;
 
-/// The limit protects the memory of the whole process.
-static PERMITS: Permits = Permits::new(DERIVATION_TIMEOUT);
+/// The limit protects the memory of the whole process. A format takes a permit. All other key
+/// derivations use the permit of their header's copy.
+pub(super) static PERMITS: Permits = Permits::new(DERIVATION_TIMEOUT);
 
 /// Checks that this machine can open encrypted volumes.
 ///
 /// # Errors
 /// `cryptsetup` or the kernel's module is missing.
 pub fn require_support() -> Result<(), Error> {
-    // A version before 2.4 refuses one of the common options.
-    run(&mut command("--version")).map_err(|_| Error::NoCryptsetup)?;
+    static HAS_PROGRAM: AtomicBool = AtomicBool::new(false);
+    if !HAS_PROGRAM.load(Ordering::Relaxed) {
+        // A version before 2.4 refuses one of the common options.
+        run(&mut command("--version")).map_err(|_| Error::NoCryptsetup)?;
+        HAS_PROGRAM.store(true, Ordering::Relaxed);
+    }
     let has_module = Path::new("/sys/module/dm_crypt").exists()
         || run(Command::new("modprobe").arg("dm-crypt")).is_ok()
         // This finds a built-in driver, also from a container without the machine's modules.
@@ -51,6 +57,7 @@ pub(super) fn command(action: &str) -> Command {
 }
 
 pub(super) fn format(disk: &Disk, key: &Key, sector_bytes: u64) -> Result<(), Error> {
+    let _permit = PERMITS.acquire();
     let mut command = with_new_slot("luksFormat");
     command.args(["--type=luks2", "--cipher", CIPHER, "--key-size=512"]);
     command.arg(format!("--sector-size={sector_bytes}"));
@@ -87,7 +94,6 @@ fn with_new_slot(action: &str) -> Command {
 
 pub(super) fn run_with_key(disk: &Disk, command: &mut Command, key: &Key) -> Result<(), Error> {
     let file = MemoryFile::new(&key.0)?;
-    let _permit = PERMITS.acquire();
     disk.run(command.arg("--key-file").arg(&file.path))
 }
 

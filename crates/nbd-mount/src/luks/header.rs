@@ -5,17 +5,19 @@
 
 use serde_json::Value;
 
-use super::cryptsetup::{self, CIPHER, MemoryFile};
+use super::cryptsetup::{self, CIPHER, MemoryFile, PERMITS};
+use super::permits::Permit;
 use crate::Error;
 use crate::disk::{Disk, output};
 use crate::keys::Key;
-use crate::limits::{BLOCK_BYTES, DERIVATION_KIB, HEADER_BYTES};
+use crate::limits::{DERIVATION_KIB, HEADER_BYTES, HEADER_PART_BYTES};
 
-#[derive(Debug)]
 pub(super) struct Header {
     pub(super) copy: MemoryFile,
     /// The slots that hold the data key.
     pub(super) slots: Vec<Slot>,
+    /// Mounts that wait for their turn thus hold no copy.
+    pub(super) _permit: Permit<'static>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,10 +29,14 @@ pub(super) struct Slot {
 
 impl Header {
     pub(super) fn read(disk: &Disk) -> Result<Self, Error> {
+        let permit = PERMITS.acquire();
+        let mut part = vec![0; HEADER_PART_BYTES];
         let mut copy = MemoryFile::new(&[])?;
-        for offset in (0..HEADER_BYTES).step_by(BLOCK_BYTES) {
-            copy.append(&disk.read(offset)?)?;
+        for offset in (0..HEADER_BYTES).step_by(HEADER_PART_BYTES) {
+            disk.read_into(offset, &mut part)?;
+            copy.append(&part)?;
         }
+        disk.drop_cache()?;
         // A header has two versions of its settings. Only `cryptsetup` knows which one it will use.
         let mut dump = cryptsetup::command("luksDump");
         let json = match output(dump.arg("--dump-json-metadata").arg(&copy.path)) {
@@ -40,7 +46,7 @@ impl Header {
             json => json?,
         };
         let settings = serde_json::from_slice(&json).map_err(|_| bad("its JSON is invalid"))?;
-        Ok(Self { copy, slots: check(&settings)? })
+        Ok(Self { copy, slots: check(&settings)?, _permit: permit })
     }
 
     pub(super) fn opens(&self, disk: &Disk, key: &Key, slot: u8) -> Result<bool, Error> {

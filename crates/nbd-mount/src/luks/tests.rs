@@ -140,6 +140,7 @@ fn a_slot_stays_unless_the_key_opens_the_stored_header() {
     // The second slot has the bytes from 284 to 536 KiB.
     disk.write(300 << 10, &[0; BLOCK_BYTES]).unwrap();
     slots::change(&disk, &header, &keys, fit).unwrap_err();
+    drop(header);
     assert_eq!(fitting(&disk, "ab"), "a");
 }
 
@@ -147,7 +148,11 @@ fn a_slot_stays_unless_the_key_opens_the_stored_header() {
 fn a_costly_slot_is_tried_last_and_reported_if_untested() {
     let slots =
         [(0, true), (1, false)].map(|(number, is_costly)| header::Slot { number, is_costly });
-    let header = Header { copy: cryptsetup::MemoryFile::new(&[]).unwrap(), slots: slots.into() };
+    let header = Header {
+        copy: cryptsetup::MemoryFile::new(&[]).unwrap(),
+        slots: slots.into(),
+        _permit: cryptsetup::PERMITS.acquire(),
+    };
     let tried = std::cell::RefCell::new(Vec::new());
     let opens = |_: &Key, slot| {
         tried.borrow_mut().push(slot);
