@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use nbd_testkit::{binary, free_port, nbdctl, without_settings};
 
@@ -85,6 +85,7 @@ fn a_node_that_requires_encryption_leaves_no_file_on_another_disk() {
 
     let contact = TcpListener::bind(("127.0.0.1", free_port())).unwrap();
     let mut node = without_settings(binary("nbd-replica"));
+    node.stdout(Stdio::piped()).stderr(Stdio::piped());
     node.arg(format!("--join={}", contact.local_addr().unwrap()));
     refuses(node.args([flag, "--data-dir"]).arg(&b.dir), 75, "unlock and mount");
     contact.set_nonblocking(true).unwrap();
