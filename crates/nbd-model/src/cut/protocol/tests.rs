@@ -4,11 +4,11 @@
 //! replays the real protocol with these answers to learn the next calls. No volume is ever held.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::future::pending;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::pin::pin;
-use std::sync::Arc;
+use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use nbd_planted::plant;
@@ -80,10 +80,12 @@ struct Volume {
 struct World {
     volumes: [Volume; 3],
     writes: u8,
-    processes: Vec<Arc<Process>>,
+    processes: Vec<Rc<Process>>,
     /// Calls that may still arrive, although nobody waits for them.
     late: Vec<Call>,
     budget: Budget,
+    /// The waiting processes of the whole search, by digest. Each needs only one replay.
+    known: Rc<RefCell<HashMap<u64, Rc<Process>>>>,
 }
 
 fn digest(value: impl Hash) -> u64 {
@@ -126,6 +128,12 @@ impl Shards for Replay<'_> {
 impl World {
     /// Runs a process until it waits. A process that ends is checked and forgotten.
     fn run(&mut self, role: Role, answers: BTreeMap<usize, Answer>) {
+        let digest = digest((role, &answers));
+        let known = self.known.borrow().get(&digest).cloned();
+        if let Some(process) = known {
+            self.add(process);
+            return;
+        }
         let base = if let Role::Coordinator(base) = role { base } else { 0 };
         let (calls, last_cut, open) = (Cell::new(0), Cell::new(base), RefCell::default());
         let replay = Replay { answers: &answers, calls, last_cut, open };
@@ -135,9 +143,16 @@ impl World {
             self.check_result(result);
         }
         let (attempts, open) = (replay.last_cut.get() - base, replay.open.take());
-        if !open.is_empty() && attempts <= self.budget.attempts {
-            let digest = digest((role, &answers));
-            self.processes.push(Arc::new(Process { role, answers, open, attempts, digest }));
+        if !open.is_empty() {
+            let process = Rc::new(Process { role, answers, open, attempts, digest });
+            self.known.borrow_mut().insert(digest, Rc::clone(&process));
+            self.add(process);
+        }
+    }
+
+    fn add(&mut self, process: Rc<Process>) {
+        if process.attempts <= self.budget.attempts {
+            self.processes.push(process);
             self.processes.sort_unstable_by_key(|process| process.digest);
         }
     }
@@ -278,14 +293,14 @@ impl World {
             3 => return Ok(()),
             _ => "incomplete",
         };
-        Err(format!("{defect}: {self:?}"))
+        Err(format!("{defect}: {:?} after {:?}", self.volumes, self.processes))
     }
 }
 
 /// Visits every state that the budget permits, and returns the first defect.
 fn explore(budget: Budget) -> Result<(), String> {
     let (volumes, processes, late) = ([Volume::default(); 3], Vec::new(), Vec::new());
-    let mut start = World { volumes, writes: 0, processes, late, budget };
+    let mut start = World { volumes, writes: 0, processes, late, budget, known: Rc::default() };
     start.run(Role::Coordinator(0), BTreeMap::new());
     let (mut open, mut seen, mut checked) = (vec![start], HashSet::new(), HashSet::new());
     let mut has_succeeded = false;

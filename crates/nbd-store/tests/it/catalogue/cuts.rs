@@ -5,7 +5,7 @@ mod rounds;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nbd_log::io::CrashStyle;
+use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_model::command::{BeginFill, GuardedDelete, NameVolume, SeenVolume};
 use nbd_model::cut::CutState::{self, Changed, Checked, Confirmed, Taken};
 use nbd_model::cut::CutStep::{self, Check, Confirm, Discard, DiscardUnchecked};
@@ -30,7 +30,9 @@ const NAME: &str = "monday";
 
 /// A store with [`VOLUME`], one snapshot of it, and [`CLONE`].
 fn new_store() -> Store {
-    let mut store = Store::new(1);
+    let disk = MemoryDisk::new(1);
+    let node = Node::open(&disk).unwrap();
+    let mut store = Store::on(disk, node);
     while store.node.reader.format_level() < FormatLevel::HEALING {
         assert_refused(&mut store.node, &take_of(&[VOLUME]), Rejection::LevelTooLow);
         let next = store.node.reader.format_level().next();
@@ -164,6 +166,7 @@ fn no_client_sees_a_pending_snapshot() {
 
 #[test]
 fn a_visible_pending_snapshot_is_found() {
+    no_client_sees_a_pending_snapshot();
     plant(Some(Fault::PendingVisible));
     assert!(std::panic::catch_unwind(no_client_sees_a_pending_snapshot).is_err());
     plant(None);
