@@ -12,7 +12,7 @@ fn clients_of_each_kind_only_pause() {
     let single = |server: &nbd_testkit::ServerProcess, volume| {
         server.connect(&named(&format!("{volume}@single"))).unwrap()
     };
-    let mut clients = [single(&splice, "DATA"), single(site.cluster.at(0), "LOG")];
+    let mut clients = [single(&splice, "DATA"), single(site.cluster.at(1), "LOG")];
     site.take_while_writing("single", &mut clients);
     for (volume, client) in ["DATA", "LOG"].into_iter().zip(&mut clients) {
         site.run(&format!("volume fence {volume}"));
@@ -88,7 +88,7 @@ fn an_unfinished_volume_fails_the_whole_group() {
     let (writer, volume) = ("a".repeat(32), site.json("volume show LOG"));
     send(
         "fill",
-        json!({"kind": "import", "writer": writer, "source": "x", "branch": volume["branch"]}),
+        json!({"kind": "import", "writer": writer, "source": "x", "branch": volume["id"]}),
     );
     site.shows("snapshot group s DATA LOG", 3, "LOG");
     site.shows("snapshot group s --selector app=shop", 3, "LOG");

@@ -35,8 +35,14 @@ fn a_full_disk_fails_the_whole_group() {
     node.set_argument("--space-reserve=16MiB");
     node.start();
     site.run("volume grow LOG 1GiB");
-    let (mut client, chunk) = (site.attach("LOG"), vec![1; 64 << 10]);
-    assert!((0..2048).any(|number| client.write(number << 16, &chunk).is_err()));
+    let (mut client, mut offset) = (site.attach("LOG"), 0);
+    // Large writes fill the disk quickly, and small ones take the last chunks.
+    for data in [vec![1; 1 << 20], vec![1; 64 << 10]] {
+        while client.write(offset, &data).is_ok() {
+            offset += data.len() as u64;
+            assert!(offset < 64 << 20, "the disk does not become full");
+        }
+    }
     site.shows("snapshot group s DATA LOG", 3, "disk");
     site.assert_snapshots("");
     site.take("s DATA");
