@@ -84,12 +84,12 @@ cases! {
         deleted_volume_usable: "snapshots", 2;
         direct_unprepared: "direct", 1;
         earlier_source_ignored: "sources", 53;
-        early_check: "groups", 1;
+        early_check: "groups", 11;
         early_reclaim: "histories", 11;
         flatten_unnoticed: "flattens", 82;
         hold_trusted: "groups", 1;
         late_purge_deletes: "snapshots", 5;
-        late_take_counts: "groups", 1;
+        late_take_counts: "groups", 4;
         layer_left_open: "snapshots", 1;
         never_reclaimed: "snapshots", 1;
         overlay_changes_missed: "snapshots", 3;
