@@ -31,19 +31,11 @@ fn a_full_disk_fails_the_whole_group() {
     let mut site = Site::start();
     let node = site.cluster.at_mut(1);
     node.terminate();
-    node.set_argument("--capacity=64MiB");
-    node.set_argument("--space-reserve=16MiB");
-    node.start();
-    site.run("volume grow LOG 1GiB");
-    let (mut client, mut offset) = (site.attach("LOG"), 0);
-    // Large writes fill the disk quickly, and small ones take the last chunks.
-    for data in [vec![1; 1 << 20], vec![1; 64 << 10]] {
-        while client.write(offset, &data).is_ok() {
-            offset += data.len() as u64;
-            assert!(offset < 64 << 20, "the disk does not become full");
-        }
-    }
-    site.shows("snapshot group s DATA LOG", 3, "disk");
+    // No disk has space beyond this reserve.
+    node.set_argument("--space-reserve=1000TiB");
+    node.spawn();
+    wait_until("the shard", || site.operator.try_run("volume list").0 == Some(0));
+    site.shows("snapshot group s DATA LOG", 3, "a disk of shard 1 is full");
     site.assert_snapshots("");
     site.take("s DATA");
 }
