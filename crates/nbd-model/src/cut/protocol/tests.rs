@@ -337,7 +337,7 @@ fn late_messages_of_a_failed_cut_do_not_harm_the_next() {
 
 #[test]
 fn two_coordinators_with_one_key_take_one_group() {
-    explore(Budget { retries: 1, writes: 1, ..CALM }).unwrap();
+    explore(Budget { retries: 1, ..CALM }).unwrap();
 }
 
 #[test]
@@ -354,4 +354,13 @@ fn the_model_finds_the_planted_faults_of_cuts() {
         assert!(found.as_ref().is_err_and(|it| it.starts_with(defect)), "{fault:?}: {found:?}");
     }
     plant(None);
+}
+
+mod long {
+    use super::{Budget, CALM, explore};
+
+    #[test]
+    fn two_coordinators_and_a_writer_leave_one_instant_or_nothing() {
+        explore(Budget { retries: 1, writes: 1, ..CALM }).unwrap();
+    }
 }
