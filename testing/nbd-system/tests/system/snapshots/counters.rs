@@ -195,6 +195,9 @@ mod long {
     #[test]
     fn groups_are_one_instant_while_leaders_are_killed_frozen_and_split() {
         let (mut cluster, mut user) = start();
+        // Manual placement permits no split.
+        let (status, reply) = user.call("PATCH", "/cluster", None, r#"{"placement": "paused"}"#);
+        assert!((200..300).contains(&status), "{status} {reply}");
         let groups = AtomicU64::new(0);
         thread::scope(|scope| {
             let faults = scope.spawn(|| disturb(&mut cluster, &user, &groups));
