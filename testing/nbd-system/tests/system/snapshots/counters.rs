@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 const SHARDS: u32 = 3;
 
-/// The first shard has two volumes.
-const VOLUMES: u32 = 4;
+/// A shard needs two volumes for a split.
+const VOLUMES_MAX: u32 = 2 * SHARDS;
 
 const NODES: &[&str] = &["a", "b", "c"];
 
@@ -47,7 +47,7 @@ impl Counter {
     }
 
     fn await_round(&self) {
-        let goal = self.last() + u64::from(VOLUMES);
+        let goal = self.last() + u64::from(VOLUMES_MAX);
         wait_until("a write to each volume", || self.last() >= goal);
     }
 
@@ -72,14 +72,14 @@ struct User {
     volumes: Vec<String>,
 }
 
-fn start() -> (Cluster, User) {
+fn start(volume_count: u32) -> (Cluster, User) {
     let builder = Cluster::builder().shards(&[NODES; SHARDS as usize]);
     let mut cluster = builder.argument("--log-segment-bytes=4MiB").start();
     cluster.wait_for_map();
     let (api, front) = (Snapshots::of(&cluster), cluster.balancer());
     api.wait_for_groups();
     let name = |number| name_in_shard(&format!("counter{number}"), number % SHARDS, SHARDS);
-    let volumes: Vec<_> = (0..VOLUMES).map(name).collect();
+    let volumes: Vec<_> = (0..volume_count).map(name).collect();
     volumes.iter().for_each(|volume| api.create_volume(volume, 1 << 20));
     let counter = Counter::start(&front, &volumes);
     counter.await_round();
@@ -165,7 +165,7 @@ fn is_one_instant(ascending: &[u64]) -> bool {
 // Goal: the groups pass because of their cut, and not because the client is too slow.
 #[test]
 fn single_snapshots_are_not_one_instant() {
-    let (_cluster, mut user) = start();
+    let (_cluster, mut user) = start(SHARDS + 1);
     let is_torn = |round: u32| {
         let name = format!("single-{round}");
         user.volumes.iter().for_each(|volume| drop(user.api.create(volume, &name)));
@@ -183,7 +183,7 @@ mod long {
 
     #[test]
     fn each_of_1000_groups_is_one_instant() {
-        let (_cluster, mut user) = start();
+        let (_cluster, mut user) = start(SHARDS + 1);
         for name in (0..1000).map(|round| format!("group-{round}")) {
             let id = user.check_group(&name, || user.api.create_group(&user.volumes, &name));
             user.api.delete_group(&id);
@@ -194,7 +194,7 @@ mod long {
 
     #[test]
     fn groups_are_one_instant_while_leaders_are_killed_frozen_and_split() {
-        let (mut cluster, mut user) = start();
+        let (mut cluster, mut user) = start(VOLUMES_MAX);
         // Manual placement permits no split.
         let (status, reply) = user.call("PATCH", "/cluster", None, r#"{"placement": "paused"}"#);
         assert!((200..300).contains(&status), "{status} {reply}");
