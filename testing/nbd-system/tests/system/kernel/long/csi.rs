@@ -33,7 +33,8 @@ fn run_claims(names: &[&str]) {
 fn run_with_tls(names: &[&str]) {
     let Some(rig) = rig() else { return };
     let (host, ca) = Host::with_tls();
-    run(rig, host, &scripts(names), &[&ca.client("driver")]);
+    let scenario = format!("DRIVER_TLS=/run/job/files/driver\n{}", scripts(names));
+    run(rig, host, &scenario, &[&ca.client("driver")]);
 }
 
 fn run_moves(names: &[&str]) {
@@ -59,7 +60,8 @@ fn each_node_call_can_be_repeated_after_a_kill_at_each_step() {
 
 #[test]
 fn a_listed_key_opens_an_encrypted_claim_after_a_kill_at_each_step() {
-    run_with_tls(&["luks.sh", "csi-traps.sh", "luks-kills.sh"]);
+    let Some(rig) = rig() else { return };
+    run(rig, Host::start(&[]), &scripts(&["luks.sh", "csi-traps.sh", "luks-kills.sh"]), &[]);
 }
 
 #[test]

@@ -20,7 +20,7 @@ chmod +x /tmp/traps/trap
 for name in mkfs.{ext4,xfs} e2fsck resize2fs mount umount cryptsetup; do
     ln -s trap "/tmp/traps/$name"
 done
-start() { PATH=/tmp/traps:$PATH start_driver --nbd "$SERVER0" --tls /run/job/files/driver; }
+start() { PATH=/tmp/traps:$PATH start_driver --nbd "$SERVER0" ${DRIVER_TLS:+--tls "$DRIVER_TLS"}; }
 
 # is_killed COMMAND...: false if the command succeeds.
 is_killed() {
