@@ -53,9 +53,9 @@ const RENAME_HELP: &str = "\
 Example:
   nbdctl volume rename db db-old
 
-No data is copied. The volume keeps its snapshots, clones, settings and access rules. Earlier
-backups keep the old name, and the next backup is a full one. Kubernetes, Docker and mirrors find a
-volume by its name, so do not rename theirs.";
+No data is copied. The volume keeps its snapshots, clones, settings and access rules. Its backups
+in a repository continue, and stay incremental. Kubernetes, Docker and mirrors find a volume by its
+name, so do not rename theirs.";
 
 const UNDELETE_HELP: &str = "\
 Examples:
