@@ -39,6 +39,7 @@ if grep -rlF -e "$KEY" -f "$SHOP/key" /tmp/*.log /run/cinderblock; then die "a f
 step "unmounting and deleting need no key"
 rm -r "$SHOP"
 call Unmount secret a
-docker volume rm bad secret
+nbdctl volume rm docker/bad --yes
+docker volume rm secret
 wait_for has_devices 0
 has_no_mapping

@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # Follows luks-earlier-csi.sh.
 step "E2: an earlier Docker plugin refuses a new encrypted volume"
+mount -t tmpfs state /var/lib
 start_plugin
 call Create db '' '"size": "16MiB", "key": "shop"'
 kill_plugin
