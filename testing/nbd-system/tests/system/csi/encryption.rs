@@ -6,7 +6,7 @@ use nbd_csi::v1::volume_capability::access_mode::Mode;
 use nbd_csi::v1::{self, CreateVolumeRequest};
 use nbd_testkit::{nbdctl, wait_until};
 use serde_json::json;
-use tonic::Code::{AlreadyExists, InvalidArgument, OutOfRange};
+use tonic::Code::{AlreadyExists, InvalidArgument, OutOfRange, ResourceExhausted};
 
 use super::driver::{MIB, Site, assert_refused, capability, claim, clone_of, map};
 use super::manifests::manifest;
@@ -50,6 +50,18 @@ fn no_size_of_a_claim_includes_the_header() {
     let snapshots = reply.entries.into_iter().filter_map(|entry| entry.snapshot);
     let found = Vec::from_iter(snapshots.map(|it| (it.source_volume_id, it.size_bytes)));
     assert_eq!(found, [21, 30].map(|mib| (id.to_owned(), mib * MIB)));
+}
+
+#[test]
+fn the_header_counts_towards_the_quota_of_a_project() {
+    let site = Site::start();
+    let driver = site.driver();
+    let set = || site.control.send("PATCH", "/api/v1/projects/kubernetes", &[], "{}");
+    wait_until("the format level of quotas", || set().status == 200);
+    site.run("project set kubernetes --quota 20MiB", 0);
+    assert_refused(driver.create(&encrypted("large", 20 * MIB)), ResourceExhausted, "quota");
+    let id = driver.create(&encrypted("pvc", 18 * MIB)).unwrap().volume_id;
+    assert_refused(driver.expand(&id, 19 * MIB), ResourceExhausted, "uses 20MiB");
 }
 
 #[test]
