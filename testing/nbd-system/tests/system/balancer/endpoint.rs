@@ -76,6 +76,8 @@ impl Endpoint {
     /// Starts a load balancer and waits until it is ready.
     pub(crate) fn start(&self, cluster: &Cluster, flags: &[&str]) -> Process {
         let mut process = self.spawn(cluster, flags);
+        // An earlier process on the same port could answer the probe.
+        process.wait_log("started");
         wait_until("a load balancer that is ready", || {
             assert_eq!(process.ended(), None, "{}", process.log());
             self.get("/readyz").is_some_and(|answer| answer.status == 200)

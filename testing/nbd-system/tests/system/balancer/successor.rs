@@ -420,6 +420,7 @@ mod long {
             let mut client = endpoint.connect("v");
             let mut successor = FakeSuccessor::take(&endpoint);
             successor._sockets.clear();
+            balancer.wait_log("draining");
             let mut after = endpoint.start(&cluster, &[LONG_DRAIN, mode]);
             write_and_read(&mut client, 1);
             drop(successor);
