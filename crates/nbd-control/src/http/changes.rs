@@ -28,7 +28,7 @@ fn in_different_shards() -> ErrorResponse {
         ("id" = String, Path, description = "The snapshot's id: 16 hexadecimal digits."),
         ("since" = Option<String>, Query, description =
             "The id of an older or newer snapshot in the same shard. It has zeroes past its end."),
-        ("from" = Option<u64>, Query, description =
+        ("from" = Option<u64>, Query, format = "uint64", description =
             "The first byte to compare: 0, or `next` of the previous page.", multiple_of = 65536),
     ),
     responses((status = 200, description = "A page of ranges.", body = Changes))
