@@ -145,3 +145,30 @@ fn the_leaders_settle_the_cuts_of_a_stopped_coordinator() {
     create(&nodes, request(&volumes, "checked", "")).unwrap();
     nodes.stop();
 }
+
+#[test]
+fn a_rollback_avoids_the_name_of_a_pending_snapshot() {
+    let (nodes, [own, other]) = start(1);
+    create(&nodes, request(&[own], "old", "")).unwrap();
+    // Shard 7 never answers, so the snapshot stays pending.
+    let (id, first) = (CutId::new(1).unwrap(), VolumeId(other.volume));
+    let cut = Cut { id, size: 2, first, first_shard: ShardId(7) };
+    let (volumes, name, labels) = (vec![VolumeId(own.volume)], "saved".to_owned(), Labels::new());
+    let take = TakeCut { cut, volumes, name, labels, key: 0, fingerprint: 0, now_ms: 1 };
+    let call = call_to_wire(&Call::Take(take, HOLDS[0])).unwrap();
+    let call = v1::StepCutRequest { target: target(0), ..call };
+    nodes.control(async |mut it| it.step_cut(call).await).unwrap();
+    for (force, saved_as) in [(true, "saved-2"), (false, "saved-3")] {
+        let rollback = v1::RollbackVolumeRequest {
+            target: target(0),
+            volume: own.volume,
+            snapshot: "old".to_owned(),
+            keep_as: "saved".to_owned(),
+            force,
+            ..Default::default()
+        };
+        let reply = nodes.control(async |mut it| it.rollback_volume(rollback).await);
+        assert_eq!(reply.unwrap().get_ref().saved_as, saved_as);
+    }
+    nodes.stop();
+}
