@@ -162,8 +162,9 @@ impl ControlLeader<'_> {
             self.check_not_held(volume).await?;
             self.close_lost(volume).await?;
         }
+        // The list lacks pending snapshots and newer ones, so each refusal adds to it.
+        let mut existing = self.reader().snapshots_of(volume);
         loop {
-            let existing = self.reader().snapshots_of(volume);
             let name = proposal.map(|proposal| choose_name(&existing, None, proposal));
             let keep_as = name.as_deref();
             let rollback = Rollback { volume, snapshot, keep_as, force, key, now_ms };
@@ -172,7 +173,10 @@ impl ControlLeader<'_> {
             // A rollback that the log refuses must not cost a silent writer its right.
             if needs_idle && self.reader().sessions_of(volume) == 0 {
                 match self.reader().rollback_refusal(&rollback) {
-                    Some(Outcome::SnapshotExists(_)) => continue,
+                    Some(Outcome::SnapshotExists(other)) => {
+                        existing.push(*other);
+                        continue;
+                    }
                     Some(refusal) => return self.rollback_reply(&rollback, refusal),
                     None => {}
                 }
@@ -180,8 +184,7 @@ impl ControlLeader<'_> {
             }
             let outcome = admitted.run_with_snapshots(&[volume]).await;
             match outcome.map_err(|error| run_error(&error))? {
-                // Another call has taken the name after the choice.
-                Outcome::SnapshotExists(_) => {}
+                Outcome::SnapshotExists(other) => existing.push(*other),
                 outcome => return self.rollback_reply(&rollback, outcome),
             }
         }
