@@ -1,9 +1,11 @@
 //! Control APIs that are absent, frozen or killed.
 
 use jiff::Timestamp;
-use serde_json::Value;
+use nbd_api_client::{Client, requests};
+use nbd_testkit::ServerProcess;
+use serde_json::{Value, json};
 
-use super::support::{Site, text, warning};
+use super::support::{Shell, Site, text, warning};
 
 fn time(value: &Value) -> Timestamp {
     text(value).parse().unwrap()
@@ -72,6 +74,28 @@ fn a_restore_continues_after_its_runner_is_killed() {
 
 #[test]
 fn a_successor_leaves_a_reopened_volume_alone() {
+    assert_newer_writes_stay(|_, _, _| {});
+}
+
+#[test]
+fn a_successor_reopens_a_volume_that_a_stale_runner_has_closed_again() {
+    assert_newer_writes_stay(|shell, control, fill| {
+        // The last request of a runner that has read the record long ago.
+        let volume = shell.json("volume show slow");
+        let branch = volume["branch"].as_str().unwrap_or_else(|| text(&volume["id"]));
+        let begin = json!({
+            "kind": fill["kind"], "source": fill["source"], "writer": "1".repeat(32),
+            "branch": branch, "keep_as": "before-restore-stale",
+        });
+        let request = requests::begin_fill("slow", &serde_json::from_value(begin).unwrap(), None);
+        let server = format!("http://127.0.0.1:{}", control.http_address().1);
+        Client::new(server.parse().unwrap(), None, None).unwrap().ask(&request).unwrap();
+    });
+}
+
+/// Kills a runner, and writes to its volume. `meanwhile` gets the fill of that runner, and runs
+/// before the successor starts.
+fn assert_newer_writes_stay(meanwhile: impl FnOnce(&Shell, &ServerProcess, &Value)) {
     let (mut site, shell) = Site::start();
     shell.import("image", 16, "db --create");
     shell.add_repository("repo");
@@ -85,7 +109,9 @@ fn a_successor_leaves_a_reopened_volume_alone() {
     let idle = site.cluster.control_without_files();
     let shell = shell.at(&idle);
     shell.run("volume set slow --bandwidth 0");
+    let interrupted = shell.json("volume show slow");
     shell.import("newer", 16, "slow --overwrite");
+    meanwhile(&shell, &idle, &interrupted["fill"]);
     site.control.start();
     let show = format!("operation show {}", text(&restore["id"]));
     let ended = shell.wait(&show, |it| it["state"] != "running");
