@@ -25,6 +25,9 @@ const RECORD_BYTES_MAX: usize = OPEN_MAX * RESTORE_BYTES_MAX * 3 / 2;
 
 const RESULT_LIFE: SignedDuration = SignedDuration::from_hours(24);
 
+pub(super) const REOPENED: &str = "the restore was interrupted, and others may have written to the \
+                                   volume since then; check the volume, or start a new restore";
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Restores {
@@ -53,6 +56,10 @@ pub(super) struct Restore {
     /// Absent until a runner has closed the volume to clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) stage: Option<Stage>,
+    /// The id of the snapshot in the first runner's fill, or empty if that has none. A fill keeps
+    /// it when it is taken over, but closing the volume again takes a new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) fill_snapshot: Option<String>,
     pub(super) end: Option<End>,
 }
 
@@ -143,6 +150,18 @@ impl Restores {
         Ok(())
     }
 
+    /// Ties a restore to its first fill. A stale runner can close the reopened volume again, and
+    /// die before it learns that its start is refused.
+    pub(super) fn bind_fill(&mut self, id: &str, snapshot: &str) -> Result<(), ErrorResponse> {
+        if let Some(restore) = self.all.iter_mut().find(|it| it.id == id) {
+            let first = restore.fill_snapshot.get_or_insert_with(|| snapshot.to_owned());
+            if first.as_str() != snapshot {
+                return Err(ErrorResponse::conflict(REOPENED));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether the restore was still open. Only its first outcome counts.
     pub(super) fn end(&mut self, id: &str, outcome: Outcome, time: Timestamp) -> bool {
         let open = self.all.iter().position(|it| it.id == id && it.end.is_none());
@@ -182,6 +201,7 @@ mod tests {
             is_copy: false,
             overwrite: false,
             stage: None,
+            fill_snapshot: None,
             end: None,
         }
     }

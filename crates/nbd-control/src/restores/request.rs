@@ -34,6 +34,7 @@ pub(crate) async fn start(
         is_copy: *volume != request.volume,
         overwrite: request.overwrite,
         stage: None,
+        fill_snapshot: None,
         end: None,
     };
     check_target(api, &new, backup.size).await?;

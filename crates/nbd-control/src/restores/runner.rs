@@ -22,7 +22,7 @@ use nbd_copy::{Failure, FailureKind, ManagedCluster};
 use nbd_rpc::v1::Event;
 use tokio::time::{sleep, timeout};
 
-use super::record::{Outcome, Restore, Restores, Stage};
+use super::record::{Outcome, REOPENED, Restore, Restores, Stage};
 use crate::copies;
 use crate::repositories::{self, CAUSE_CHARS_MAX, POLL_INTERVAL};
 use crate::service::problem::{ErrorResponse, shortened};
@@ -174,8 +174,8 @@ async fn attempt(
     let repository =
         opened.map_err(|it| Setback { is_of_repository: true, ..Setback::from(it) })?;
     let connection = copies::connect(api, Principal::decode(&restore.caller), true).await?;
-    let cluster = connection.cluster(Arc::clone(progress), None);
-    let journal = journal(Arc::clone(api), restore.id.clone());
+    let cluster = Arc::new(connection.cluster(Arc::clone(progress), None));
+    let journal = journal(Arc::clone(api), Arc::clone(&cluster), &restore);
     let copied = api.copies.run(copy(repository, restore, journal, cluster)).await;
     copied.map_err(|failure| {
         let (cause, is_outage) = (failure.to_string(), failure.kind() == FailureKind::Unavailable);
@@ -185,16 +185,29 @@ async fn attempt(
     })
 }
 
-fn journal(api: Arc<Api>, id: String) -> Box<Journal> {
+fn journal(api: Arc<Api>, cluster: Arc<ManagedCluster>, restore: &Restore) -> Box<Journal> {
+    let (id, volume) = (restore.id.clone(), restore.volume.clone());
     // The connections to the nodes belong to this runtime, and not to that of the copies.
     let runtime = tokio::runtime::Handle::current();
     Box::new(move |milestone: Milestone| {
-        let (api, id) = (Arc::clone(&api), id.clone());
-        let stored = runtime.spawn(async move {
-            api.change_stored(|record: &mut Restores| record.reach(&id, milestone.clone())).await
-        });
+        let (api, cluster, runtime) = (Arc::clone(&api), Arc::clone(&cluster), runtime.clone());
+        let (id, volume) = (id.clone(), volume.clone());
         Box::pin(async move {
             use FailureKind::{Conflict, Unavailable};
+            let snapshot = if matches!(milestone, Milestone::Begun { .. }) {
+                let fill = cluster.ask(requests::volume(&volume)).await?.fill;
+                let fill = fill.ok_or_else(|| Failure::new(Conflict, REOPENED))?;
+                Some(fill.snapshot.unwrap_or_default())
+            } else {
+                None
+            };
+            let stored = runtime.spawn(async move {
+                let reach = |record: &mut Restores| {
+                    record.reach(&id, milestone.clone())?;
+                    snapshot.as_deref().map_or(Ok(()), |it| record.bind_fill(&id, it))
+                };
+                api.change_stored(reach).await
+            });
             let stored =
                 stored.await.map_err(|error| Failure::new(Unavailable, error.to_string()))?;
             stored.map_err(Setback::from).map_err(|Setback { cause, is_outage, .. }| {
@@ -208,7 +221,7 @@ async fn copy(
     repository: Repository,
     restore: Restore,
     journal: Box<Journal>,
-    cluster: ManagedCluster,
+    cluster: Arc<ManagedCluster>,
 ) -> Result<Option<String>, Failure> {
     let Restore { directory, backup: id, volume: name, is_copy, overwrite, stage, .. } = restore;
     if let Some(stage) = stage {
@@ -216,11 +229,7 @@ async fn copy(
         match stage {
             _ if fill.as_ref().is_some_and(|fill| fill.source == id.to_string()) => {}
             Stage::Written { saved_as } if fill.is_none() => return Ok(saved_as),
-            _ => {
-                let text = "the restore was interrupted, and others may have written to the volume \
-                            since then; check the volume, or start a new restore";
-                return Err(Failure::new(FailureKind::Conflict, text));
-            }
+            _ => return Err(Failure::new(FailureKind::Conflict, REOPENED)),
         }
     }
     let backup = repository.find_id(directory, id).await?.ok_or_else(|| {
