@@ -139,6 +139,18 @@ fn a_pod_that_cannot_move_keeps_its_volume_and_gets_one_event() {
 }
 
 #[test]
+fn an_inline_volume_keeps_its_pod_unless_it_is_read_only() {
+    let world = lost();
+    let inline = "/items/0/spec/volumes/1";
+    world.edit(PODS, inline, json!({"name": "x", "csi": {"driver": "nfs"}}));
+    duty(&world).round().unwrap();
+    world.assert_only_event("PodNotMoved", "other storage");
+    world.edit(PODS, inline, json!({"name": "x", "csi": {"driver": "keys", "readOnly": true}}));
+    duty(&world).round().unwrap();
+    assert_eq!(world.changes(), [fence_of("a").as_str(), DELETE]);
+}
+
+#[test]
 fn finished_pods_and_unbound_claims_are_ignored() {
     for (key, pointer, phase) in
         [(PODS, "/items/0/status/phase", "Succeeded"), (CLAIM, "/status/phase", "Pending")]
