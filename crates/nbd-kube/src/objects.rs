@@ -8,9 +8,9 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-/// The kinds of volumes that no pod on another machine can share. Here, `csi` is an inline volume.
-const LOCAL_KINDS: [&str; 8] =
-    ["configMap", "csi", "downwardAPI", "emptyDir", "hostPath", "image", "projected", "secret"];
+/// The kinds of volumes that no pod on another machine can share.
+const LOCAL_KINDS: [&str; 7] =
+    ["configMap", "downwardAPI", "emptyDir", "hostPath", "image", "projected", "secret"];
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Object<Spec, Status> {
@@ -86,6 +86,8 @@ struct PodVolume {
     name: String,
     persistent_volume_claim: Option<ClaimSource>,
     ephemeral: Option<IgnoredAny>,
+    /// An inline volume. Some drivers provide secrets this way, and others a network share.
+    csi: Option<Value>,
     #[serde(flatten)]
     others: BTreeMap<String, IgnoredAny>,
 }
@@ -163,7 +165,9 @@ impl Pod {
     /// Whether the pod names network storage without a claim, such as an iSCSI target.
     pub(crate) fn has_direct_storage(&self) -> bool {
         let mut kinds = self.spec.volumes.iter().flat_map(|volume| volume.others.keys());
+        let mut inline = self.spec.volumes.iter().filter_map(|volume| volume.csi.as_ref());
         kinds.any(|kind| !LOCAL_KINDS.contains(&kind.as_str()))
+            || inline.any(|source| source["readOnly"].as_bool() != Some(true))
     }
 }
 
