@@ -188,8 +188,21 @@ def the_service_has_only_the_rights_of_its_duties() -> None:
     evictions = {"--update-nodes", *(f"create pods/eviction nbd-{n}-0" for n in (1, 2, 3))}
     deletions = {"--delete-pods", "delete pods *", "delete pods nbd-1-0", *evictions}
     full = Rendering("tls=auto", "kube.networkPolicy=true").powers()
-    assert deletions < full and not full & {"get secrets *", "list secrets *", "update secrets *"}
-    assert "update secrets cinderblock-tokens" not in full
+    holders = ["balancer", "control", "driver", "nbd-1", "nbd-2", "nbd-3"]
+    kept = [f"secrets cinderblock-tls-{it}" for it in holders]
+    kept += ["secrets cinderblock-ca", "configmaps cinderblock-shards"]
+    kept += ["networkpolicies nbd-machines"]
+    assert deletions < full
+    assert {it for it in full - deletions if not it.startswith("--")} == {
+        *(f"{verb} {it}" for verb in ["get", "update"] for it in kept),
+        *(f"list {it} *" for it in ["nodes", "pods", "statefulsets"]),
+        *(f"create {it} *" for it in ["events", "secrets", "networkpolicies"]),
+        *(f"get {it} *" for it in ["persistentvolumeclaims", "persistentvolumes"]),
+        *(f"get secrets cinderblock-{it}" for it in ["tokens", "sealing"]),
+        *(f"delete pods nbd-{n}-0" for n in (2, 3)),
+        "get services nbd",
+        "get configmaps nbd-machines",
+    }, full
     off = Rendering("tls=auto", "kube.deletePods=false").powers()
     assert not off & deletions
     alone = Rendering("cluster.enabled=false,driver.server=http://a,driver.nbd={a}").powers()
