@@ -160,6 +160,24 @@ fn a_delayed_claim_brings_no_ended_writer_back() {
 }
 
 #[test]
+fn a_delayed_first_claim_does_not_outlast_a_rollback() {
+    let mut shard = Shard::with_fills();
+    let snapshot = shard.snapshot("s").unwrap();
+    for session in [10, 20] {
+        let (first, abandoned) = (shard.claim(session, A), shard.claim(session + 1, A));
+        assert_eq!([shard.send(&first), shard.write(session)], [SessionOpened, Done]);
+        shard.force_rollback(snapshot);
+        for late in [first, abandoned] {
+            assert_eq!(shard.send(&late), rejected(Rejection::RightChanged));
+        }
+        assert_eq!(shard.resume(session + 2, A), rejected(Rejection::RightLost));
+    }
+    // Old entries, and load balancers of an earlier release, name no session.
+    let old = WriterClaim { replaces: SessionId::NONE, ..shard.claim(30, B) };
+    assert_eq!(shard.send(&old), SessionOpened);
+}
+
+#[test]
 fn only_the_holder_reads_under_the_lease() {
     let mut shard = Shard::with_queue();
     let leases = |it: &Shard| [1, 2, 3].map(|id| it.node.reader.is_exclusive(SessionId(id)));

@@ -237,6 +237,22 @@ fn a_fence_a_rollback_and_a_deletion_end_all_writers() {
 }
 
 #[test]
+fn a_delayed_handshake_does_not_outlast_a_rollback() {
+    let site = Site::start(1, NEVER);
+    let (api, front) = (Snapshots::of(&site.cluster), site.balancer.target());
+    wait_until("format level 7", || {
+        Handshake::new(&front).ask(option::INFO, &export(1, "place")) == ACK
+    });
+    api.create("v", "monday");
+    let mut delayed = Handshake::new(&front);
+    assert_eq!(delayed.ask(option::INFO, A), ACK);
+    let _device = site.balancer.connect(A).unwrap();
+    api.roll_back("v", "monday");
+    assert_eq!(delayed.ask(option::GO, A), ERR_PLATFORM);
+    assert_forbidden(&front, A_RESUMES, "lost its right");
+}
+
+#[test]
 fn a_waiting_writer_counts_as_a_client_and_outlasts_other_changes() {
     let site = Site::start(1, NEVER);
     let [source, mut target] = site.pair(1);
