@@ -115,6 +115,7 @@ pub(super) async fn standing(
         let state = shard.writer(volume).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
         if state.level >= level {
             let replaces = state.queue.replaced_by(state.right, target.writer(), target.mode);
+            let replaces = state.queue.first_claim(state.right, state.level).unwrap_or(replaces);
             let place = state.queue.place_of(state.right, target.writer());
             return Ok(Standing { replaces, is_waiting: state.queue.is_waiting(replaces), place });
         }

@@ -7,6 +7,7 @@
 use super::{Place, WriteRight, WriterId, WriterMode};
 use crate::ids::SessionId;
 use crate::input::Input;
+use crate::level::FormatLevel;
 
 /// The most writers of one volume, with the holder.
 pub const WRITERS_MAX: usize = 8;
@@ -16,7 +17,7 @@ pub const WRITERS_MAX: usize = 8;
 pub struct WriterQueue {
     /// Whether the holder permits followers. A waiting writer always does.
     pub is_migratable: bool,
-    /// Counts the admitted claims of migratable and incoming writers. Nothing resets it.
+    /// Counts the admitted claims of migrating writers and of first writers. Nothing resets it.
     pub claims: u32,
     /// The writers that only read so far, oldest first. Each has an ID.
     pub waiting: Vec<WriteRight>,
@@ -54,6 +55,16 @@ impl WriterQueue {
             }
             None => holder.session,
         }
+    }
+
+    /// What a claim names in place of [`Self::replaced_by`] while the volume knows no session.
+    ///
+    /// A rollback or a restore brings that state back, so such a claim must be counted too. The
+    /// lower half tells it from the claim of an earlier release, whose effect must not change.
+    #[must_use]
+    pub fn first_claim(&self, holder: WriteRight, level: FormatLevel) -> Option<SessionId> {
+        let counted = SessionId((u128::from(self.claims) << 64) | u128::from(u64::MAX));
+        (holder == WriteRight::NONE && level >= FormatLevel::HEALING).then_some(counted)
     }
 
     /// Whether `session` belongs to a waiting writer.

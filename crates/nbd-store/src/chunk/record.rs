@@ -32,7 +32,7 @@
 //! tag 10, if the volume is a standby or unfinished: | fill |
 //! tag 11, after the end of a fill: | its writer ID u128 |
 //! tag 12 has the ceilings of the limits, as tag 6
-//! tag 13, after a migratable writer: | queue |
+//! tag 13, after a counted claim: | queue |
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52

@@ -97,9 +97,10 @@ impl Metadata {
             return outcome;
         }
         let found = self.check_new_session(id, volume);
+        let is_first = found.is_ok_and(|volume| self.is_first_claim(claim, volume));
         match found.and_then(|volume| self.admit_claim(claim, mode, volume)) {
             Ok((right, mut queue)) => {
-                queue.claims = queue.claims.wrapping_add(u32::from(mode.migrates()));
+                queue.claims = queue.claims.wrapping_add(u32::from(mode.migrates() || is_first));
                 self.open_with(id, session, (right, queue))
             }
             Err(rejection) => Outcome::Rejected(rejection),
@@ -266,12 +267,18 @@ impl Metadata {
             Err(Rejection::Attached)
         } else if self.has_shared_writers(claim.volume) {
             Err(Rejection::SharedWriters)
-        } else if claim.replaces != queue.replaced_by(right, claim.writer, mode) {
+        } else if claim.replaces != queue.replaced_by(right, claim.writer, mode)
+            && !self.is_first_claim(claim, volume)
+        {
             // This check comes last, because it asks the client to try again.
             Err(Rejection::RightChanged)
         } else {
             Ok(())
         }
+    }
+
+    fn is_first_claim(&self, claim: &WriterClaim, volume: &VolumeInfo) -> bool {
+        volume.queue.first_claim(volume.right, self.members.level) == Some(claim.replaces)
     }
 
     /// Only a writer with an ID can come back, so only its right outlasts the session. A fill

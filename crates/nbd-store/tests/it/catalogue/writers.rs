@@ -48,6 +48,8 @@ impl Shard {
         let (session, writer) = (SessionId(session), WriterId::new(writer));
         let info = self.node.reader.volume(self.volume).unwrap();
         let (volume, replaces) = (info.id, info.queue.replaced_by(info.right, writer, mode));
+        let level = self.node.reader.format_level();
+        let replaces = info.queue.first_claim(info.right, level).unwrap_or(replaces);
         WriterClaim { session, volume, owner: OWNER, writer, resumes: false, replaces }
     }
 
