@@ -45,9 +45,7 @@ impl Mounter {
 
     /// An earlier device is of no use: the next write of the running virtual machine would end it.
     pub(crate) fn last_device(&self, volume: &str, retry_for: Duration) -> Result<Attached, Error> {
-        let target = self.new_target(volume, false)?;
-        let attach =
-            |migration| self.try_attach(&Target { migration, ..target.clone() }, SECTOR_BYTES);
+        let [migratable, incoming] = self.migrating_targets(volume)?;
         retry(retry_for, || {
             for attached in self.migratable_devices(volume)? {
                 if !attached.has_failed() && block_on(attached.target.is_last_writer())?? {
@@ -59,14 +57,35 @@ impl Mounter {
                 }
             }
             // Only the first of these ends a silent writer.
-            match attach(Migration::Migratable) {
-                Err(error) if error.refusal().is_some() => attach(Migration::Incoming),
+            match self.try_attach(&migratable, SECTOR_BYTES) {
+                Err(error) if error.refusal().is_some() => self.try_attach(&incoming, SECTOR_BYTES),
                 attached => attached,
             }
         })
     }
 
+    fn migrating_targets(&self, volume: &str) -> Result<[Target; 2], Error> {
+        let target = self.new_target(volume, false)?;
+        let parts = [Migration::Migratable, Migration::Incoming];
+        Ok(parts.map(|migration| Target { migration, ..target.clone() }))
+    }
+
     pub(crate) fn migratable_devices(&self, volume: &str) -> Result<Vec<Attached>, Error> {
         Ok(self.devices(volume)?.into_iter().filter(Attached::is_migratable).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::devices::Flags;
+
+    #[test]
+    fn a_migratable_attach_cannot_continue_a_waiting_writer() {
+        let mounter = Mounter::new(Flags { nbd: Vec::new(), state_dir: "unused".into() }, None);
+        let [first, second] = mounter.migrating_targets("vm").unwrap();
+        assert_eq!(first.migration, Migration::Migratable);
+        assert_eq!(second.migration, Migration::Incoming);
+        assert_ne!(first.writer_id, second.writer_id);
     }
 }
