@@ -64,10 +64,13 @@ impl Mounter {
         })
     }
 
+    /// Each has its own writer ID. A failed incoming attach can leave a waiting entry. With that
+    /// ID, the next migratable attach would wait too, and a change of keys would take the volume.
     fn migrating_targets(&self, volume: &str) -> Result<[Target; 2], Error> {
-        let target = self.new_target(volume, false)?;
-        let parts = [Migration::Migratable, Migration::Incoming];
-        Ok(parts.map(|migration| Target { migration, ..target.clone() }))
+        Ok([
+            Target { migration: Migration::Migratable, ..self.new_target(volume, false)? },
+            Target { migration: Migration::Incoming, ..self.new_target(volume, false)? },
+        ])
     }
 
     pub(crate) fn migratable_devices(&self, volume: &str) -> Result<Vec<Attached>, Error> {
