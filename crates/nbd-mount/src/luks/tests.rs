@@ -145,6 +145,16 @@ fn a_slot_stays_unless_the_key_opens_the_stored_header() {
 }
 
 #[test]
+fn a_header_that_changes_after_its_check_gets_no_key() {
+    require_tools!["cryptsetup"];
+    let ((_file, disk), (other, _), keys) = (encrypted_disk(), encrypted_disk(), keys('b', "a"));
+    let header = Header::read(&disk).unwrap();
+    let fit = slots::find(&header, &keys, |key, slot| header.opens(&disk, key, slot)).unwrap();
+    fs::copy(other.path(), &disk.path).unwrap();
+    without_writes(&disk, || slots::change(&disk, &header, &keys, fit)).unwrap_err();
+}
+
+#[test]
 fn a_costly_slot_is_tried_last_and_reported_if_untested() {
     let slots =
         [(0, true), (1, false)].map(|(number, is_costly)| header::Slot { number, is_costly });
