@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,9 +66,9 @@ pub(super) fn format(disk: &Disk, key: &Key, sector_bytes: u64) -> Result<(), Er
     run_with_key(disk, command.arg(&disk.path), key)
 }
 
-pub(super) fn add_key(disk: &Disk, old: &Key, new: &Key) -> Result<(), Error> {
+pub(super) fn add_key(disk: &Disk, header: &Path, old: &Key, new: &Key) -> Result<(), Error> {
     let new = MemoryFile::new(&new.0)?;
-    run_with_key(disk, with_new_slot("luksAddKey").arg(&disk.path).arg(&new.path), old)
+    run_with_key(disk, with_new_slot("luksAddKey").arg(header).arg(&new.path), old)
 }
 
 /// `cryptsetup` refuses unless `remaining` opens another slot of the stored header.
@@ -114,6 +115,10 @@ impl MemoryFile {
         let mut created = create().map_err(Error::file("a memory file"))?;
         created.append(bytes)?;
         Ok(created)
+    }
+
+    pub(super) fn read_into(&self, offset: u64, bytes: &mut [u8]) -> Result<(), Error> {
+        self.file.read_exact_at(bytes, offset).map_err(Error::file(&self.path))
     }
 
     pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {

@@ -1,16 +1,20 @@
 //! A checked copy of a volume's LUKS2 header.
 //!
 //! No key protects the header's settings. The cluster could name a cipher that encrypts nothing,
-//! even between a check and an `open`. So both use one copy in memory.
+//! even between a check and an `open`. So both use one copy in memory. New slots are made there
+//! too, because the cluster could otherwise get a slot for a data key that it has chosen.
+
+use std::io;
+use std::path::Path;
 
 use serde_json::Value;
 
 use super::cryptsetup::{self, CIPHER, MemoryFile, PERMITS};
 use super::permits::Permit;
 use crate::Error;
-use crate::disk::{Disk, output};
+use crate::disk::{Block, Disk, output};
 use crate::keys::Key;
-use crate::limits::{DERIVATION_KIB, HEADER_BYTES, HEADER_PART_BYTES};
+use crate::limits::{BLOCK_BYTES, DERIVATION_KIB, HEADER_BYTES, HEADER_PART_BYTES};
 
 pub(super) struct Header {
     pub(super) copy: MemoryFile,
@@ -52,6 +56,42 @@ impl Header {
     pub(super) fn opens(&self, disk: &Disk, key: &Key, slot: u8) -> Result<bool, Error> {
         let mut open = cryptsetup::command("open");
         cryptsetup::try_key(disk, open.arg("--test-passphrase").arg(&self.copy.path), key, slot)
+    }
+
+    /// Lets `change` work on the copy, and stores the result.
+    pub(super) fn update(
+        &self,
+        disk: &Disk,
+        change: impl FnOnce(&Path) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        // A key that was just added by hand must stay.
+        self.for_each_difference(disk, |_, _| {
+            Err(Error::file(&disk.path)(io::Error::other("its LUKS2 header has just changed")))
+        })?;
+        change(&self.copy.path)?;
+        self.for_each_difference(disk, |offset, block| disk.write(offset, block))
+    }
+
+    /// Goes backwards. A new slot is thus stored before the settings name it, and one version of
+    /// the settings is complete before the other one changes.
+    fn for_each_difference(
+        &self,
+        disk: &Disk,
+        visit: impl Fn(u64, &Block) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (mut block, mut differences) = ([0; BLOCK_BYTES], Vec::new());
+        // The kernel reads ahead only in this direction.
+        for offset in (0..HEADER_BYTES).step_by(BLOCK_BYTES) {
+            self.copy.read_into(offset, &mut block)?;
+            if block != disk.read(offset)? {
+                differences.push(offset);
+            }
+        }
+        for offset in differences.into_iter().rev() {
+            self.copy.read_into(offset, &mut block)?;
+            visit(offset, &block)?;
+        }
+        disk.drop_cache()
     }
 }
 

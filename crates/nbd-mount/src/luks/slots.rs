@@ -45,8 +45,7 @@ pub(super) fn change(disk: &Disk, header: &Header, keys: &Keys, fit: Fit<'_>) ->
             .inspect(|()| info!(device = %disk.path.display(), slot, "removed an earlier key"))
     };
     if *fit.key != keys.current {
-        cryptsetup::add_key(disk, fit.key, &keys.current)?;
-        disk.sync()?;
+        header.update(disk, |copy| cryptsetup::add_key(disk, copy, fit.key, &keys.current))?;
         remove(fit.slot)?;
     }
     for slot in header.slots.iter().filter(|slot| slot.number != fit.slot && !slot.is_costly) {

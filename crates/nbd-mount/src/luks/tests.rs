@@ -115,7 +115,7 @@ fn readers_and_incoming_devices_write_nothing() {
 fn a_new_key_replaces_only_the_listed_ones() {
     require_tools!["cryptsetup"];
     let (_file, disk) = encrypted_disk();
-    cryptsetup::add_key(&disk, &key('a'), &key('r')).unwrap();
+    cryptsetup::add_key(&disk, &disk.path, &key('a'), &key('r')).unwrap();
     mount(&disk, &keys('b', "a")).unwrap();
     assert_eq!(fitting(&disk, "abr"), "br");
     without_writes(&disk, || mount(&disk, &keys('b', "a"))).unwrap();
@@ -125,7 +125,7 @@ fn a_new_key_replaces_only_the_listed_ones() {
 fn an_interrupted_change_of_keys_is_finished() {
     require_tools!["cryptsetup"];
     let (_file, disk) = encrypted_disk();
-    cryptsetup::add_key(&disk, &key('a'), &key('b')).unwrap();
+    cryptsetup::add_key(&disk, &disk.path, &key('a'), &key('b')).unwrap();
     mount(&disk, &keys('b', "a")).unwrap();
     assert_eq!(fitting(&disk, "ab"), "b");
 }
@@ -134,12 +134,13 @@ fn an_interrupted_change_of_keys_is_finished() {
 fn a_slot_stays_unless_the_key_opens_the_stored_header() {
     require_tools!["cryptsetup"];
     let ((_file, disk), keys) = (encrypted_disk(), keys('b', "a"));
-    cryptsetup::add_key(&disk, &key('a'), &key('b')).unwrap();
+    cryptsetup::add_key(&disk, &disk.path, &key('a'), &key('b')).unwrap();
     let header = Header::read(&disk).unwrap();
     let fit = slots::find(&header, &keys, |key, slot| header.opens(&disk, key, slot)).unwrap();
     // The second slot has the bytes from 284 to 536 KiB.
     disk.write(300 << 10, &[0; BLOCK_BYTES]).unwrap();
     slots::change(&disk, &header, &keys, fit).unwrap_err();
+    cryptsetup::remove_slot(&disk, 0, &keys.current).unwrap_err();
     drop(header);
     assert_eq!(fitting(&disk, "ab"), "a");
 }

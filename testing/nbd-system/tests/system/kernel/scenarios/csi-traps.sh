@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Each program of a call kills the driver once after its work. Those that follow a change of the
-# marker also do so before their work.
+# marker or the header also do so before their work.
 mkdir /tmp/traps
 cat > /tmp/traps/trap << 'END'
 #!/bin/bash
@@ -12,7 +12,7 @@ kill_once() {
 }
 # The later arguments of cryptsetup differ with each process of the driver.
 if [[ $0 = *cryptsetup ]]; then work="cryptsetup $1"; else work="${0##*/} $*"; fi
-case $work in mkfs* | e2fsck* | *luksFormat) kill_once "before $work" ;; esac
+case $work in mkfs* | e2fsck* | *luksFormat | *luksKillSlot) kill_once "before $work" ;; esac
 PATH=/usr/sbin:/usr/bin "${0##*/}" "$@" || exit
 [[ $1 = --version || $1 = luksDump ]] || kill_once "after $work" || true
 END

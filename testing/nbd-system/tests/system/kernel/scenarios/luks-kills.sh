@@ -32,16 +32,17 @@ by_hand kubernetes/raw with_key "$KEY" luksAddKey --pbkdf pbkdf2 --pbkdf-force-i
     "$DEV" /tmp/unlisted
 keys "$NEW_KEY" "$KEY"
 : > /tmp/kills.log
-# killed_after ACTION SLOTS KEY
-killed_after() {
+# killed before|after ACTION SLOTS KEY
+killed() {
     is_killed stage raw
-    grep -q "after cryptsetup $1" /tmp/kills.log
-    has_slots kubernetes/raw "$2"
-    fits "$3" kubernetes/raw
+    grep -q "$1 cryptsetup $2" /tmp/kills.log
+    has_slots kubernetes/raw "$3"
+    fits "$4" kubernetes/raw
 }
-killed_after open 2 "$KEY"
-killed_after luksAddKey 3 "$KEY"
-killed_after luksKillSlot 2 "$NEW_KEY"
+killed after open 2 "$KEY"
+killed after luksAddKey 2 "$KEY"
+killed before luksKillSlot 3 "$KEY"
+killed after luksKillSlot 2 "$NEW_KEY"
 fits "$UNLISTED" kubernetes/raw
 rm /tmp/traps/*
 stage raw
