@@ -156,6 +156,21 @@ fn a_header_that_changes_after_its_check_gets_no_key() {
 }
 
 #[test]
+fn two_torn_changes_of_keys_leave_a_header() {
+    require_tools!["cryptsetup"];
+    let ((_file, disk), keys) = (encrypted_disk(), keys('c', "a"));
+    cryptsetup::add_key(&disk, &disk.path, &key('a'), &key('b')).unwrap();
+    disk.write(20 << 10, &[7; BLOCK_BYTES]).unwrap();
+    let header = Header::read(&disk).unwrap();
+    // With this false fit, the removal stops just before it would write the first header.
+    let fit = slots::find(&header, &keys, |_, slot| Ok(slot == 1)).unwrap();
+    slots::change(&disk, &header, &keys, fit).unwrap_err();
+    drop(header);
+    disk.write(4 << 10, &[7; BLOCK_BYTES]).unwrap();
+    assert_eq!(fitting(&disk, "b"), "b");
+}
+
+#[test]
 fn a_costly_slot_is_tried_last_and_reported_if_untested() {
     let slots =
         [(0, true), (1, false)].map(|(number, is_costly)| header::Slot { number, is_costly });
