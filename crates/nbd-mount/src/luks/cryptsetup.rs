@@ -71,6 +71,12 @@ pub(super) fn add_key(disk: &Disk, header: &Path, old: &Key, new: &Key) -> Resul
     run_with_key(disk, with_new_slot("luksAddKey").arg(header).arg(&new.path), old)
 }
 
+/// Restores a damaged version of the settings from the other one. Each action does that if it may
+/// lock the file. Without locks, not even the action `repair` does.
+pub(super) fn repair(header: &Path) -> Result<(), Error> {
+    run(Command::new(PROGRAM).args(["luksDump", "--disable-external-tokens"]).arg(header))
+}
+
 /// `cryptsetup` refuses unless `remaining` opens another slot of the stored header.
 pub(super) fn remove_slot(disk: &Disk, slot: u8, remaining: &Key) -> Result<(), Error> {
     run_with_key(disk, command("luksKillSlot").arg(&disk.path).arg(slot.to_string()), remaining)

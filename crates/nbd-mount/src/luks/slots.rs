@@ -40,21 +40,26 @@ pub(super) fn find<'a>(
 
 /// Adds the current key before it removes any slot, so a listed key fits after a kill at any step.
 pub(super) fn change(disk: &Disk, header: &Header, keys: &Keys, fit: Fit<'_>) -> Result<(), Error> {
-    let remove = |slot| {
-        cryptsetup::remove_slot(disk, slot, &keys.current)
-            .inspect(|()| info!(device = %disk.path.display(), slot, "removed an earlier key"))
-    };
-    if *fit.key != keys.current {
-        header.update(disk, |copy| cryptsetup::add_key(disk, copy, fit.key, &keys.current))?;
-        remove(fit.slot)?;
-    }
+    let lacks_current = *fit.key != keys.current;
+    let mut earlier = Vec::from_iter(lacks_current.then_some(fit.slot));
     for slot in header.slots.iter().filter(|slot| slot.number != fit.slot && !slot.is_costly) {
         for key in &keys.previous {
             if header.opens(disk, key, slot.number)? {
-                remove(slot.number)?;
+                earlier.push(slot.number);
                 break;
             }
         }
+    }
+    if !earlier.is_empty() {
+        // While one version of the settings is written, only the other one opens the volume.
+        header.update(disk, cryptsetup::repair)?;
+    }
+    if lacks_current {
+        header.update(disk, |copy| cryptsetup::add_key(disk, copy, fit.key, &keys.current))?;
+    }
+    for slot in earlier {
+        cryptsetup::remove_slot(disk, slot, &keys.current)?;
+        info!(device = %disk.path.display(), slot, "removed an earlier key");
     }
     match header.slots.iter().find(|slot| slot.number != fit.slot && slot.is_costly) {
         Some(slot) if !keys.previous.is_empty() => Err(Error::UntestedSlot(slot.number)),
