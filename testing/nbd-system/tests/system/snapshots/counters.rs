@@ -6,10 +6,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use nbd_testkit::{Cluster, ServerProcess, Snapshots, name_in_shard, wait_for, wait_until};
+use nbd_testkit::{
+    Cluster, DEADLINE, ServerProcess, Snapshots, Target, name_in_shard, wait_for, wait_until,
+};
 use serde_json::{Value, json};
+
+use crate::balancer::endpoint::Endpoint;
 
 const SHARDS: u32 = 3;
 
@@ -26,7 +30,7 @@ struct Counter {
 }
 
 impl Counter {
-    fn start(front: &ServerProcess, volumes: &[String]) -> Self {
+    fn start(front: &Target, volumes: &[String]) -> Self {
         let mut clients: Vec<_> = volumes.iter().map(|it| front.connect(it).unwrap()).collect();
         let (answered, stops) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
         let (last, is_stopped) = (Arc::clone(&answered), Arc::clone(&stops));
@@ -73,7 +77,11 @@ struct User {
 }
 
 fn start(volume_count: u32) -> (Cluster, User) {
-    let builder = Cluster::builder().shards(&[NODES; SHARDS as usize]);
+    start_on(NODES, volume_count)
+}
+
+fn start_on(nodes: &[&str], volume_count: u32) -> (Cluster, User) {
+    let builder = Cluster::builder().shards(&[nodes; SHARDS as usize]);
     let mut cluster = builder.argument("--log-segment-bytes=4MiB").start();
     cluster.wait_for_map();
     let (api, front) = (Snapshots::of(&cluster), cluster.balancer());
@@ -81,7 +89,7 @@ fn start(volume_count: u32) -> (Cluster, User) {
     let name = |number| name_in_shard(&format!("counter{number}"), number % SHARDS, SHARDS);
     let volumes: Vec<_> = (0..volume_count).map(name).collect();
     volumes.iter().for_each(|volume| api.create_volume(volume, 1 << 20));
-    let counter = Counter::start(&front, &volumes);
+    let counter = Counter::start(&front.target(), &volumes);
     counter.await_round();
     (cluster, User { counter, api, front, volumes })
 }
@@ -173,6 +181,34 @@ fn single_snapshots_are_not_one_instant() {
     };
     assert!((0..100).any(is_torn));
     user.counter.finish();
+}
+
+// Method: groups follow each other without a pause, so that takeovers meet held writes.
+#[test]
+fn groups_are_one_instant_while_a_load_balancer_is_taken_over() {
+    let (cluster, mut user) = start_on(&NODES[..1], SHARDS + 1);
+    user.counter.finish();
+    let mut names = (0..u32::MAX).map(|number| format!("group-{number}"));
+    for mode in ["--mode=replay", "--mode=splice"] {
+        let (endpoint, flags) = (Endpoint::new(), [mode, "--drain-deadline=10m"]);
+        let mut balancer = endpoint.start(&cluster, &flags);
+        user.counter = Counter::start(&endpoint.target(), &user.volumes);
+        for _ in 0..5 {
+            user.counter.await_round();
+            let (successor, started_at) = (endpoint.spawn(&cluster, &flags), Instant::now());
+            for name in names.by_ref() {
+                let id = user.check_group(&name, || user.api.create_group(&user.volumes, &name));
+                user.api.delete_group(&id);
+                if balancer.ended().is_some() {
+                    break;
+                }
+                assert!(started_at.elapsed() < DEADLINE, "{mode}: the takeover does not end");
+            }
+            balancer.wait_success();
+            balancer = successor;
+        }
+        user.counter.finish();
+    }
 }
 
 mod long {
