@@ -21,6 +21,13 @@ impl GroupSource for Pair {
     }
 }
 
+#[async_trait]
+impl GroupSource for World {
+    async fn take_snapshots(&self, name: &str) -> Result<(String, Vec<Snapshot>), SourceError> {
+        Ok((name.to_owned(), vec![self.volume.take_snapshot(name).await?]))
+    }
+}
+
 impl Pair {
     /// Has one group, and changes since then. The clock of the second volume is ahead.
     async fn new() -> Self {
@@ -119,4 +126,33 @@ async fn the_time_of_any_member_finds_the_whole_group() {
     let (log, time) = (&pair.0[1], backups[0].snapshot.created);
     let found = log.open().await.find(log.id, Some(time)).await.unwrap();
     assert_eq!(found.unwrap().id, backups[1].id);
+}
+
+#[tokio::test]
+async fn only_a_group_with_all_its_volumes_displaces_a_group() {
+    let pair = Pair::new().await;
+    let db = &pair.0[0];
+    let repository = db.open().await;
+    let members = [Member { repository: &repository, source: &db.volume, options: &db.options }];
+    for _ in 0..2 {
+        back_up_together(&members, db, &db.progress).await.unwrap();
+        assert_eq!(pair.keep_last().await, 1);
+        assert_eq!(db.backups().await.len(), 2);
+    }
+    pair.backup().await.unwrap();
+    assert_eq!(pair.keep_last().await, 1);
+    assert_eq!(db.backups().await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_group_with_a_broken_backup_displaces_no_group_in_its_other_volumes() {
+    let pair = Pair::new().await;
+    pair.backup().await.unwrap();
+    let [db, log] = &pair.0;
+    for pack in db.store.paths(&format!("{}/packs/", db.id)) {
+        db.store.remove(&pack);
+    }
+    let keep = PruneOptions::keeping("last:1").unwrap();
+    db.prune_with(keep.clone()).await.unwrap_err();
+    assert_eq!(log.prune_with(keep).await.unwrap().kept, 2);
 }
