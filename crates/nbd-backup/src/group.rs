@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::{Backup, Id, Repository, Result, VolumeId};
+use crate::{Backup, Id, PruneOptions, Repository, Result, VolumeId};
 
 /// What each manifest of a group records. The group is complete while all its backups exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +24,11 @@ impl Backup {
     pub(crate) fn time(&self) -> Timestamp {
         self.group.as_ref().map_or(self.snapshot.created, |group| group.time)
     }
+
+    /// The directories of the volumes in its group.
+    fn members(&self) -> BTreeSet<VolumeId> {
+        self.group.iter().flat_map(|group| group.backups.keys()).copied().collect()
+    }
 }
 
 /// Which backups of one volume belong to which kind of group.
@@ -32,6 +37,25 @@ pub(crate) struct GroupStates {
     pub(crate) complete: BTreeSet<Id>,
     /// A backup of the group is marked to be kept.
     pub(crate) marked: BTreeSet<Id>,
+}
+
+impl GroupStates {
+    /// The backups of complete groups that no rule keeps. A group competes only with those that
+    /// have all its volumes, because no other one can replace it in a restore.
+    pub(crate) fn expired(&self, backups: &[Backup], options: &PruneOptions) -> BTreeSet<Id> {
+        let mut by_members = BTreeMap::<BTreeSet<VolumeId>, BTreeSet<Id>>::new();
+        for backup in backups.iter().filter(|it| self.complete.contains(&it.id)) {
+            by_members.entry(backup.members()).or_default().insert(backup.id);
+        }
+        let mut expired = BTreeSet::<Id>::new();
+        for (members, own) in &by_members {
+            let covering = by_members.iter().filter(|(others, _)| others.is_superset(members));
+            let rivals: BTreeSet<Id> = covering.flat_map(|(_, ids)| ids).copied().collect();
+            expired
+                .extend(options.expired(backups, |it| rivals.contains(&it.id)).intersection(own));
+        }
+        expired
+    }
 }
 
 impl Repository {

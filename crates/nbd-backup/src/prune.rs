@@ -181,14 +181,15 @@ impl Prune<'_> {
 
             // After a failed run or a single backup, the rules would keep another group in each
             // volume. So they also apply to the complete groups alone, which all members share.
-            let groups = self.repository.group_states(&kept).await?;
-            let counts = |it: &Backup| {
-                groups.complete.contains(&it.id) && !broken.contains_key(&it.id) && !has_ended(it)
-            };
-            let old = options.expired(&kept, counts);
+            let mut groups = self.repository.group_states(&kept).await?;
+            for backup in kept.iter().filter(|it| broken.contains_key(&it.id) || has_ended(it)) {
+                groups.complete.remove(&backup.id);
+            }
+            let old = groups.expired(&kept, options);
             for backup in kept.iter().filter(|it| !marked.contains(&it.id)) {
                 let id = &backup.id;
-                let stays = groups.marked.contains(id) || counts(backup) && !old.contains(id);
+                let stays =
+                    groups.marked.contains(id) || groups.complete.contains(id) && !old.contains(id);
                 if stays && expired.remove(id) {
                     self.report.grouped.push(backup.clone());
                 }
