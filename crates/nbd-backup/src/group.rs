@@ -59,6 +59,18 @@ impl GroupStates {
 }
 
 impl Repository {
+    /// Whether each backup in the group of `backup` has its manifest, its indexes and its packs.
+    pub(crate) async fn is_group_sound(&self, backup: &Backup) -> Result<bool> {
+        let Some(group) = &backup.group else { return Ok(true) };
+        for (directory, id) in &group.backups {
+            let Some(member) = self.find_id(*directory, *id).await? else { return Ok(false) };
+            if !self.volume(*directory).find_broken(&[member]).await?.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Lists each directory of the groups once, and reads no manifest.
     pub(crate) async fn group_states(&self, backups: &[Backup]) -> Result<GroupStates> {
         let (mut states, mut listings) = (GroupStates::default(), BTreeMap::new());

@@ -185,7 +185,16 @@ impl Prune<'_> {
             for backup in kept.iter().filter(|it| broken.contains_key(&it.id) || has_ended(it)) {
                 groups.complete.remove(&backup.id);
             }
-            let old = groups.expired(&kept, options);
+            let mut old = groups.expired(&kept, options);
+            // The damage can be in another volume. A run has just checked the group that it spares.
+            let latest = kept.iter().rfind(|it| groups.complete.contains(&it.id));
+            if let Some(latest) = latest
+                && !options.spare.contains(&latest.id)
+                && !old.is_subset(&groups.marked)
+                && !self.repository.is_group_sound(latest).await?
+            {
+                old.clear();
+            }
             for backup in kept.iter().filter(|it| !marked.contains(&it.id)) {
                 let id = &backup.id;
                 let stays =
