@@ -125,3 +125,24 @@ fn an_unfinished_volume_fails_the_whole_group() {
     shell.prints("job run nightly --wait", 1, "unfinished");
     assert_eq!(shell.column(LIST, "group"), [before.as_str(); 2]);
 }
+
+#[test]
+fn a_restore_warns_if_it_skips_a_volume_of_a_group() {
+    let (_site, shell) = shop();
+    shell.run(&format!("{BACKUP} db log"));
+    let line = format!("{RESTORE} --skip-existing");
+    assert!(!shell.run(&line).contains("group"));
+    shell.run("volume rm log --with-snapshots --force --yes");
+    shell.prints(&line, 0, "db keeps its present content");
+}
+
+#[test]
+fn a_restore_by_the_cluster_names_the_group_and_warns_if_it_is_incomplete() {
+    let (_site, shell) = shop();
+    shell.run(&format!("{BACKUP} db log"));
+    let (group, line) = (only_group(&shell), "volume restore db --repo offsite --wait --as");
+    shell.prints(&format!("{line} first"), 0, &format!("group {group} with --at"));
+    let id = &shell.column("repo backups offsite log", "id")[0];
+    shell.run(&format!("repo forget repo log {id} --key-file key"));
+    shell.prints(&format!("{line} second"), 0, &format!("group {group} is incomplete"));
+}
