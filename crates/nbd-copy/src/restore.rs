@@ -164,6 +164,9 @@ async fn restore(
     if !options.overwrite {
         refuse_replacing(&steps)?;
     }
+    if options.skip_existing {
+        groups::warn_of_skipped(&steps, progress);
+    }
     let mut done = Vec::new();
     for (saved, step) in steps {
         match restore.apply(&saved, step).await {

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use nbd_backup::{Group, VolumeId};
+
 use super::saved::{Image, SavedVolume};
+use super::volume::Step;
 use crate::{Progress, human};
 
 /// Volumes that no group ties together cause no warning.
@@ -40,5 +43,26 @@ pub(super) fn warn_of_mix(volumes: &[SavedVolume], progress: &Progress) {
                  {absent} of it"
             ));
         }
+    }
+}
+
+/// Warns of each volume that `--skip-existing` keeps while others of its group are restored.
+pub(super) fn warn_of_skipped(steps: &[(SavedVolume, Step)], progress: &Progress) {
+    let (mut skipped, mut groups) = (Vec::new(), BTreeMap::<VolumeId, &Group>::new());
+    for (SavedVolume { name, image, .. }, step) in steps {
+        let Image::Backup(image) = image else { continue };
+        if matches!(step, Step::Keep(_)) {
+            skipped.push((name, image.repository.directory_of(&image.backup)));
+        } else if let Some(group) = &image.backup.group {
+            groups.extend(group.backups.keys().map(|directory| (*directory, group)));
+        }
+    }
+    for (name, directory) in skipped {
+        let Some(group) = groups.get(&directory) else { continue };
+        let (name, id, time) = (human::name(name), human::name(&group.id), group.time);
+        progress.warn(&format!(
+            "warning: {name} keeps its present content, unlike other volumes of the group {id}; \
+             if they must match, restore it with --overwrite --at {time:.3}"
+        ));
     }
 }
