@@ -59,6 +59,15 @@ impl GroupStates {
 }
 
 impl Repository {
+    /// Whether the backup `id` belongs to a group that lacks another backup.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn is_group_incomplete(&self, volume: VolumeId, id: Id) -> Result<bool> {
+        let Some(backup) = self.find_id(volume, id).await? else { return Ok(false) };
+        Ok(backup.group.is_some() && self.group_states(&[backup]).await?.complete.is_empty())
+    }
+
     /// Whether each backup in the group of `backup` has its manifest, its indexes and its packs.
     pub(crate) async fn is_group_sound(&self, backup: &Backup) -> Result<bool> {
         let Some(group) = &backup.group else { return Ok(true) };

@@ -73,6 +73,10 @@ fn operation(api: &Scope, restore: &Restore) -> Operation {
             (Ended, format!("cancelled the restore of {what}; {advice}"))
         }
     };
+    let message = match restore.group_advice() {
+        Some(advice) if state != Ended => format!("{message}; {advice}"),
+        _ => message,
+    };
     Operation {
         id: restore.id.clone(),
         kind: OperationKind::Restore,

@@ -30,6 +30,9 @@ const TRAVEL_TIME: Duration = Duration::from_secs(5);
 /// Leaves a part of a search's time for the backups of its volume.
 const SCAN_PATIENCE: Duration = Duration::from_secs(16);
 
+/// The check of a group only leads to a warning, so it must not make a search fail.
+const GROUP_PATIENCE: Duration = Duration::from_secs(3);
+
 const STILL_SCANNING: &str = "the control API is still reading it; try again in a minute";
 
 /// Which backups to find.
@@ -67,6 +70,9 @@ pub(crate) struct Summary {
     pub(crate) taken: Timestamp,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) group: Option<String>,
+    /// Only the search for a single backup finds this out.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_group_incomplete: bool,
     pub(crate) size: u64,
     /// Only the search itself needs them, and they might not fit into a note.
     #[serde(skip)]
@@ -178,7 +184,16 @@ impl Search {
                 history(repository, catalog, volume, Some(*id)).await?
             }
         };
-        Ok(self.select(candidates))
+        let mut found = self.select(candidates);
+        if matches!(self.wanted, Wanted::Newest { .. } | Wanted::WithId { .. })
+            && let Some(backup) = found.backups.first_mut()
+            && backup.group.is_some()
+        {
+            let check = repository.is_group_incomplete(backup.directory, backup.id);
+            let answer = timeout(GROUP_PATIENCE, check).await;
+            backup.is_group_incomplete = matches!(answer, Ok(Ok(true)));
+        }
+        Ok(found)
     }
 
     fn select(&self, mut backups: Vec<Summary>) -> Found {
@@ -253,6 +268,7 @@ fn summaries<'a>(
         volume: backup.volume.clone(),
         taken: backup.snapshot.created,
         group: backup.group.as_ref().map(|group| group.id.clone()),
+        is_group_incomplete: false,
         size: backup.snapshot.size,
         labels: backup.settings.labels.clone(),
     };
@@ -273,6 +289,7 @@ mod tests {
             volume: names[usize::from(number)].to_owned(),
             taken: Timestamp::from_second(number.into()).unwrap(),
             group: None,
+            is_group_incomplete: false,
             size: number.into(),
             labels: Labels::new(),
         }

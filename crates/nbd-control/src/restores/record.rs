@@ -49,6 +49,11 @@ pub(super) struct Restore {
     pub(super) directory: VolumeId,
     pub(super) backup: Id,
     pub(super) taken: Timestamp,
+    /// Set if other volumes were backed up as of the same instant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) group: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_group_incomplete: bool,
     /// The name of the restored volume.
     pub(super) volume: String,
     pub(super) is_copy: bool,
@@ -100,6 +105,16 @@ impl Restore {
     /// Omits the name of the original volume, which may be of another project.
     pub(super) fn source(&self) -> String {
         format!("the backup of {:.0} in {}", self.taken, self.repository)
+    }
+
+    /// The newest backups of two volumes can be of different groups, as after a failed run.
+    pub(super) fn group_advice(&self) -> Option<String> {
+        let (id, time) = (self.group.as_ref()?, self.taken);
+        Some(if self.is_group_incomplete {
+            format!("warning: its group {id} is incomplete; see `nbdctl repo backups` for others")
+        } else {
+            format!("restore the other volumes of its group {id} with --at {time:.3}")
+        })
     }
 }
 
@@ -197,6 +212,8 @@ mod tests {
             directory: id.parse().unwrap(),
             backup: id.parse().unwrap(),
             taken: NOW,
+            group: None,
+            is_group_incomplete: false,
             volume: name,
             is_copy: false,
             overwrite: false,

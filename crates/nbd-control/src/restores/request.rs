@@ -30,6 +30,8 @@ pub(crate) async fn start(
         directory: backup.directory,
         backup: backup.id,
         taken: backup.taken,
+        group: backup.group.clone(),
+        is_group_incomplete: backup.is_group_incomplete,
         volume: volume.clone(),
         is_copy: *volume != request.volume,
         overwrite: request.overwrite,
