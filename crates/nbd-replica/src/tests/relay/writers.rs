@@ -39,3 +39,18 @@ async fn no_command_of_writers_is_proposed_below_their_level() {
     drop((follower, reader));
     leader.stop().await;
 }
+
+// Goal: a replica that replays the log at a later level admits no claim that the others rejected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_counted_first_claim_stays_out_of_the_log_below_its_level() {
+    let leader = Leader::start_at(FormatLevel::WRITERS).await;
+    leader.raise_to(FormatLevel::WRITERS).await;
+    let (session, volume, owner) = (SessionId(1), leader.volume, Owner::default());
+    let replaces = SessionId(u64::MAX.into());
+    let claim = WriterClaim { session, volume, owner, writer: None, resumes: false, replaces };
+    let before = leader.hosted.group.reader().applied();
+    let outcome = leader.shard.run(&encode_open_writer(&claim)).await;
+    assert_eq!(outcome, Ok(Outcome::Rejected(Rejection::RightChanged)));
+    assert_eq!(leader.hosted.group.reader().applied(), before);
+    leader.stop().await;
+}
