@@ -259,6 +259,9 @@ impl HostedShard {
             Some(Command::QueueWriter { .. } | Command::TakeOver { .. }) if !has_queues() => {
                 return refused;
             }
+            Some(Command::OpenWriter(claim)) if writers::needs_queues(&claim) && !has_queues() => {
+                return Ok(Outcome::Rejected(Rejection::RightChanged));
+            }
             Some(Command::OpenWriter(claim)) => {
                 self.make_way_for(&claim, WriterMode::Plain).await?
             }

@@ -16,7 +16,7 @@ use nbd_front::{RunError, Subject, WriterReport, WriterState};
 use nbd_model::writer::{Place, WRITERS_MAX};
 use nbd_model::{
     Access, FormatLevel, Outcome, SessionId, VolumeId, VolumeInfo, WriteRight, WriterClaim,
-    WriterMode, encode_close_session, encode_drop_writer, encode_hold_right,
+    WriterMode, WriterQueue, encode_close_session, encode_drop_writer, encode_hold_right,
 };
 use parking_lot::Mutex;
 use tracing::info;
@@ -67,6 +67,13 @@ impl SilentWriters {
         });
         held
     }
+}
+
+/// Whether a shard without queues would reject `claim`, but admit it in a replay at a later level.
+/// A front end sends such a claim if the volume's name has changed its shard during the handshake.
+pub(super) fn needs_queues(claim: &WriterClaim) -> bool {
+    let counted = WriterQueue::default().first_claim(WriteRight::NONE, FormatLevel::HEALING);
+    counted == Some(claim.replaces)
 }
 
 impl HostedShard {
