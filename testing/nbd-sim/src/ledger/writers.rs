@@ -15,11 +15,16 @@ pub(super) struct Writers {
     is_migratable: bool,
     /// The latest writers that a take-over has ended. They cannot migrate again.
     overtaken: Vec<WriterId>,
-    /// How many claims of migrating writers were admitted.
+    /// How many claims of migrating writers and of first writers were admitted.
     claims: u128,
 }
 
 impl Writers {
+    fn first_claim(&self) -> Option<SessionId> {
+        let counted = SessionId((self.claims << 64) | u128::from(u64::MAX));
+        (self.entries[0] == WriteRight::NONE).then_some(counted)
+    }
+
     fn to_replace(&self, writer: Option<WriterId>, mode: WriterMode) -> SessionId {
         let own = self.entries.iter().find(|it| writer.is_some() && it.writer == writer);
         let claims = if mode.migrates() { self.claims } else { 0 };
@@ -46,7 +51,7 @@ impl Ledger {
         shard.map(|shard| shard.model.writers_of(volume)).unwrap_or_default().entries
     }
 
-    /// What the next claim of `writer` must name.
+    /// What the next claim of `writer` must name, at a format level with queues.
     #[must_use]
     pub fn to_replace(
         &self,
@@ -55,7 +60,8 @@ impl Ledger {
         mode: WriterMode,
     ) -> SessionId {
         let shard = self.shards.get(&volume.creator());
-        shard.map_or(SessionId::NONE, |it| it.model.writers_of(volume).to_replace(writer, mode))
+        let list = shard.map(|it| it.model.writers_of(volume)).unwrap_or_default();
+        list.first_claim().unwrap_or_else(|| list.to_replace(writer, mode))
     }
 
     /// Whether a session has not taken its volume yet. No replica can know better.
@@ -92,6 +98,7 @@ impl Model {
         let mut list = self.writers_of(volume);
         let own = list.entries.iter().position(|it| writer.is_some() && it.writer == writer);
         let migrates = mode.migrates();
+        let is_first = list.first_claim() == Some(replaces);
         let may_run = |it: &WriteRight| self.is_open(it) || self.refuses_others(it);
         let is_in_use = list.entries.iter().any(may_run);
         let is_welcome = match mode {
@@ -107,12 +114,12 @@ impl Model {
             || self.sessions.contains_key(&session)
             || !self.volumes.contains_key(&volume)
             || self.sessions.values().any(|of| of.volume == volume && of.access == Access::Shared)
-            || replaces != list.to_replace(writer, mode)
+            || !is_first && replaces != list.to_replace(writer, mode)
         {
             return None;
         }
         let new = WriteRight { session, writer, is_held: true };
-        list.claims += u128::from(migrates);
+        list.claims += u128::from(migrates || is_first);
         match own {
             Some(place) if is_in_use || mode != WriterMode::Plain => {
                 list.entries[place] = new;
