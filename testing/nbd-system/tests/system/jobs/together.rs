@@ -146,3 +146,17 @@ fn a_restore_by_the_cluster_names_the_group_and_warns_if_it_is_incomplete() {
     shell.run(&format!("repo forget repo log {id} --key-file key"));
     shell.prints(&format!("{line} second"), 0, &format!("group {group} is incomplete"));
 }
+
+#[test]
+fn a_group_leaves_out_a_standby_unless_it_is_named() {
+    let (site, shell) = shop();
+    let fill = serde_json::json!({
+        "kind": "standby", "writer": "a".repeat(32), "source": "x",
+        "size": 1 << 20, "labels": {"app": "shop"},
+    });
+    let answer = site.control.send("POST", "/api/v1/volumes/spare/fill", &[], &fill.to_string());
+    assert_eq!(answer.status, 200, "{answer:?}");
+    shell.prints(&format!("{BACKUP} db spare"), 3, "it is a standby");
+    shell.prints(&format!("{BACKUP} -l app=shop"), 0, "skipping spare: it is a standby");
+    only_group(&shell);
+}

@@ -49,7 +49,7 @@ fn write(server: &ServerProcess, export: &str, byte: u8) {
 }
 
 /// Runs calls at the node of `shard`, as a control API that stops afterwards.
-fn call<T>(
+pub(super) fn call<T>(
     cluster: &Cluster,
     shard: u32,
     calls: impl AsyncFnOnce(ControlClient<tonic::transport::Channel>, Option<v1::ShardTarget>) -> T,

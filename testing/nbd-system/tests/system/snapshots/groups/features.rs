@@ -112,3 +112,24 @@ fn a_group_stays_complete_after_a_split() {
     site.take("new --selector app=shop");
     assert_eq!(site.read("DATA@new LOG@new"), [1, 1]);
 }
+
+#[test]
+fn df_top_and_health_see_ordinary_snapshots() {
+    let site = Site::start();
+    let mut clients = ["DATA", "LOG"].map(|it| site.attach(it));
+    let data = vec![1; 1 << 20];
+    clients.iter_mut().for_each(|it| it.write(0, &data).unwrap());
+    site.take("s DATA LOG");
+    clients.iter_mut().for_each(|it| it.write(0, &data).unwrap());
+    for (node, volume) in ["DATA", "LOG"].into_iter().enumerate() {
+        // The space counts after a checkpoint, which a request for digests causes.
+        _ = site.cluster.at(node).digests();
+        let row = named(&format!("{volume} 1MiB 1MiB 1MiB"));
+        wait_until("the space of the snapshot", || {
+            Vec::from_iter(site.run("df").split_whitespace()).join(" ").contains(&row)
+        });
+        site.shows("top --once", 0, volume);
+    }
+    site.run("health");
+    site.operator.wait_for_warnings("snapshot", &[]);
+}

@@ -3,11 +3,16 @@
 use std::fs;
 use std::process::Command;
 
+use nbd_model::cut::{Call, Cut, CutId, HOLDS, TakeCut};
+use nbd_model::{Labels, ShardId, VolumeId};
+use nbd_rpc::cut::call_to_wire;
+use nbd_rpc::v1;
 use nbd_testkit::{nbdctl, wait_for, wait_until};
 use serde_json::json;
 
-use super::{Site, builder};
+use super::{Site, builder, named};
 use crate::control::api::control;
+use crate::snapshots::redirects::call;
 use crate::up::support::exits;
 
 #[test]
@@ -90,4 +95,29 @@ fn a_restored_copy_can_have_an_incomplete_group() {
     let text = fs::read_to_string(site.cluster.cluster_file()).unwrap();
     fs::write(site.cluster.cluster_file(), format!("cluster_id = \"{id}\"\n{text}")).unwrap();
     assert_second_is_incomplete(site, groups);
+}
+
+#[test]
+fn a_pending_snapshot_is_discarded_if_a_recovered_shard_has_forgotten_the_first_volume() {
+    let mut site = Site::start_as(builder().shards(&[&["a"], &["b", "c"]]));
+    let id = u64::from_str_radix(site.json("volume show DATA")["id"].as_str().unwrap(), 16);
+    // Shard 1 does not know this id, like a shard that has lost what a split gave it.
+    let (first, first_shard) = (VolumeId::new(ShardId(0), 99), ShardId(1));
+    let cut = Cut { id: CutId::new(1).unwrap(), size: 2, first, first_shard };
+    let (volumes, name, labels) = (vec![VolumeId(id.unwrap())], "s".to_owned(), Labels::new());
+    let take = TakeCut { cut, volumes, name, labels, key: 0, fingerprint: 0, now_ms: 1 };
+    let request = call_to_wire(&Call::Take(take, HOLDS[0])).unwrap();
+    let taken = call(&site.cluster, 0, async |mut client, target| {
+        client.step_cut(v1::StepCutRequest { target, ..request }).await.unwrap().into_inner()
+    });
+    assert_eq!(taken.snapshots.len(), 1);
+
+    (1..3).for_each(|index| site.cluster.at_mut(index).kill_9());
+    let mut recover = nbdctl();
+    recover.args(["recover", "--yes", "--cluster"]).arg(site.cluster.cluster_file());
+    exits(recover.arg("--data-dir").arg(site.cluster.at(1).data_directory()), 0);
+    site.cluster.at_mut(1).start();
+    let create = named("snapshot create DATA s");
+    wait_until("the reserved name", || site.operator.try_run(&create).0 == Some(0));
+    assert!(site.json("snapshot list DATA")[0]["group"].is_null());
 }
