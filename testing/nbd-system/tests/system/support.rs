@@ -4,6 +4,7 @@ pub(crate) mod bucket;
 pub(crate) mod command;
 pub(crate) mod content;
 pub(crate) mod gate;
+pub(crate) mod luks;
 pub(crate) mod map;
 pub(crate) mod mount;
 pub(crate) mod small_disk;

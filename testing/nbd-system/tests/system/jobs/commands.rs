@@ -4,10 +4,11 @@ use std::fs;
 
 use nbd_ca::{Authority, BALANCER, Mode, Policy};
 use nbd_testkit::process::Signal;
-use nbd_testkit::{NbdClient, wait_until};
+use nbd_testkit::{NbdClient, require_tools, wait_until};
 
 use super::support::{Shell, Site, warning};
 use crate::support::content::assert_same_file;
+use crate::support::luks;
 use crate::up::support::Up;
 
 #[test]
@@ -165,4 +166,18 @@ fn copies_and_restores_keep_the_label_of_encryption() {
     }
     let labelled = shell.column("volume list -l cinderblock/encryption=shop", "name");
     assert_eq!(labelled, ["a", "b", "c", "d", "db", "e"]);
+}
+
+#[test]
+fn the_backup_of_a_job_opens_with_the_key_of_its_volume() {
+    require_tools!["cryptsetup"];
+    let (_site, shell) = Site::start();
+    shell.add_repository("repo");
+    fs::write(shell.path("image"), luks::image("volume key")).unwrap();
+    shell.run("import image db --create --format raw");
+    shell.run("job add nightly --repo offsite --every 7d");
+    shell.run("job run nightly --wait");
+    shell.assert_restores("copy", "image");
+    shell.run("repo export repo db alone --key-file key");
+    assert!(luks::opens(&fs::read(shell.path("alone")).unwrap(), "volume key"));
 }

@@ -7,6 +7,7 @@ use nbd_testkit::{ClientError, Cluster, name_in_shard, require_tools, wait_until
 
 use super::Site;
 use crate::support::command::tool;
+use crate::support::luks;
 
 #[test]
 fn a_forbidden_export_looks_like_a_missing_one() {
@@ -231,4 +232,21 @@ fn an_incoming_writer_needs_the_permission_to_write() {
     site.run("shop", "volume revoke shop/db billing");
     target.write(0, b"two").unwrap_err();
     source.write(0, b"one").unwrap();
+}
+
+#[test]
+fn a_grant_or_an_admin_gets_only_encrypted_bytes() {
+    require_tools!["cryptsetup"];
+    let (site, image) = (Site::start(), luks::image("shop"));
+    site.run("shop", "volume create shop/db --size 3MiB -l cinderblock/encryption=shop");
+    site.attach("web", "shop/db").unwrap().write(0, &image).unwrap();
+    site.run("shop", "volume grant shop/db billing --read");
+    let ca = site.cluster.authority().path().display();
+    site.run("root", &format!("ca issue client backup --dir {ca}"));
+    site.run("root", "volume clone shop/db shop/copy");
+    for (who, volume) in [("bob", "shop/db"), ("backup", "shop/copy")] {
+        let read = site.attach(who, volume).unwrap().read(0, 3 << 20).unwrap();
+        assert!(read == image, "{who} gets other bytes");
+        assert_eq!(["shop", who].map(|key| luks::opens(&read, key)), [true, false]);
+    }
 }

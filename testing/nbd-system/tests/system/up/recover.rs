@@ -3,9 +3,10 @@
 use std::fs;
 
 use nbd_testkit::load::{Load, LoadOptions};
-use nbd_testkit::{Cluster, NodeProcess, ServerProcess, nbdctl, seed, wait_until};
+use nbd_testkit::{Cluster, NodeProcess, ServerProcess, nbdctl, require_tools, seed, wait_until};
 use serde_json::{Value, json};
 
+use crate::support::luks;
 use crate::up::data_dir::snapshot;
 use crate::up::support::exits;
 
@@ -226,4 +227,26 @@ mod long {
         fs::write(cluster.at(0).data_directory().join("log/000000.seg"), "short").unwrap();
         assert!(recover(&cluster, 0, &["--yes"], 1).1.contains("--discard-damaged-log"));
     }
+}
+
+#[test]
+fn a_survivor_that_missed_a_change_of_keys_needs_the_earlier_key() {
+    require_tools!["cryptsetup"];
+    let old = luks::image("old");
+    let new = luks::with_new_key(&old, "old", "new");
+    let mut cluster = cluster(1);
+    let mut client = cluster.at(1).connect("vol").unwrap();
+    client.write(0, &old).unwrap();
+    cluster.wait_until_equal();
+    cluster.at_mut(0).kill_9();
+    client.write(0, &new).unwrap();
+    let fitting = |image: &[u8]| ["old", "new"].map(|key| luks::opens(image, key));
+    assert_eq!(fitting(&client.read(0, 3 << 20).unwrap()), [false, true]);
+
+    [1, 2].into_iter().for_each(|lost| cluster.at_mut(lost).kill_9());
+    recover(&cluster, 0, &["--yes"], 0);
+    cluster.at_mut(0).start();
+    let recovered = cluster.at(0).connect("vol").unwrap().read(0, 3 << 20).unwrap();
+    assert_eq!(fitting(&recovered), [true, false]);
+    assert!(recovered == old, "the data has changed");
 }

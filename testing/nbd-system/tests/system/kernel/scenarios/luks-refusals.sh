@@ -54,6 +54,11 @@ by_hand kubernetes/plain mkfs.ext4 -q -b 4096 "$DEV" 16M
 is_refused plain "is not encrypted"
 use block
 is_refused plain "is not encrypted"
+plain stage plain
+plain publish plain $P/plain
+failed_precondition "is not encrypted" publish plain $P/plain
+plain unpublish plain $P/plain
+plain unstage plain
 
 step "E2: a device without its mapping is never published"
 create raw 1
@@ -61,7 +66,8 @@ stage raw
 crypt close "$(cat /sys/block/dm-*/dm/name)"
 # The driver remembers the keys of a stage.
 kill_driver
-start_driver --nbd "$SERVER0"
+mkdir /tmp/wrapper
+PATH=/tmp/wrapper:$PATH start_driver --nbd "$SERVER0"
 SECRETS='' invalid_argument node-publish-secret-name publish raw $P/raw
 if mountpoint -q $P/raw; then die "the claim is published"; fi
 stage raw
@@ -81,8 +87,21 @@ unpublish raw $P/raw
 unstage raw
 is_unchanged kubernetes/raw
 
+step "E5: the checked copy opens the volume, although the last stored header is erased meanwhile"
+cat > /tmp/wrapper/cryptsetup << 'END'
+#!/bin/bash
+if [[ $1 = open && $* =~ /dev/nbd[0-9]+ ]]; then
+    dd if=/dev/zero of="${BASH_REMATCH[0]}" bs=4k count=1 conv=fsync status=none
+fi
+exec /usr/sbin/cryptsetup "$@"
+END
+chmod +x /tmp/wrapper/cryptsetup
+stage raw
+rm /tmp/wrapper/cryptsetup
+cmp /tmp/data /dev/mapper/cinderblock-nbd*
+unstage raw
+
 step "E1: an unreadable header, and noise behind a valid one, cause no format"
-by_hand kubernetes/raw erase 0
 is_refused raw "is not encrypted"
 use ext4
 create bad 16
@@ -170,6 +189,12 @@ plain create unmarked 16
 ENCRYPTED='' stage unmarked
 [[ $(findmnt -no SOURCE /run/a/unmarked/globalmount) = /dev/nbd* ]]
 grep -q 'WARN.*encrypted' /tmp/driver-a.log
+
+step "E2: a plain mount is neither the source nor the target of an encrypted claim"
+failed_precondition "is not encrypted" publish unmarked $P/unmarked
+plain publish unmarked $P/unmarked
+failed_precondition "is not encrypted" publish db $P/unmarked
+plain unpublish unmarked $P/unmarked
 plain unstage unmarked
 plain delete unmarked
 

@@ -52,6 +52,16 @@ nbdctl mount db@monday /mnt/old --key-file keys
 refuses 1 Read-only touch /mnt/old/new
 nbdctl umount /mnt/old
 
+step "the commands of the manual grow a mounted volume, without a key"
+device=$(device_of /mnt/db)
+mapping=cinderblock-${device##*/}
+[ "$(findmnt -no SOURCE /mnt/db)" = "/dev/mapper/$mapping" ]
+nbdctl volume grow db +32MiB
+nbdctl attach --grow "$device"
+crypt resize "$mapping" < /dev/null
+resize2fs "/dev/mapper/$mapping"
+[ "$(df --output=size -m /mnt/db | tail -1)" -ge 80 ]
+
 step "a fenced device is unmounted, closed and detached"
 sync
 fenced=$(device_of /mnt/db)
