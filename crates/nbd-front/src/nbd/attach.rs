@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use nbd_access::Principal;
-use nbd_model::{Access, SessionId, WriterId, WriterMode};
+use nbd_model::{Access, WriterId, WriterMode};
 use nbd_net::splice::Unsent;
 use nbd_proto::{
     ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, ResolvePurpose,
@@ -21,7 +21,7 @@ use super::Front;
 use super::connection::{self, Attached};
 use super::connection_limit::ConnectionOrigin;
 use super::exports::{self, check_shard_count, export_info, list};
-use super::open::{self, OpenRequest};
+use super::open::{self, OpenRequest, Standing};
 use super::splice::{self, Backend};
 use super::{rules, start_tls};
 use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, RESOLVE_MAX};
@@ -88,7 +88,7 @@ struct HandshakeState {
     /// In `splice` mode, the connection to a replica's NBD server.
     backend: Option<Backend>,
     /// The volume that a single writer has asked about, its ID, its mode, and what it replaces.
-    described: Option<(String, Option<WriterId>, WriterMode, SessionId)>,
+    described: Option<(String, Option<WriterId>, WriterMode, Standing)>,
 }
 
 impl HandshakeState {
@@ -335,15 +335,19 @@ async fn resolve(
         let description = standing.place.as_str().to_owned();
         return Ok(ExportInfo { description, ..export_info(front, &target, found.as_ref())? });
     }
-    if let Some((volume, writer, mode, session)) = opened.described.take()
+    if let Some((volume, writer, mode, earlier)) = opened.described.take()
         && mode.migrates() == target.mode.migrates()
         && volume == target.volume
         && (writer == target.writer() || !standing.is_waiting)
     {
-        standing.replaces = session;
+        // The name has moved to another shard, whose leader may be too old to refuse this claim.
+        if earlier.counts_claims && !standing.counts_claims && target.is_single() {
+            return Err(open::RIGHT_CHANGED);
+        }
+        standing.replaces = earlier.replaces;
     }
     if purpose == ResolvePurpose::Describe {
-        let described = (target.volume.to_owned(), target.writer(), target.mode, standing.replaces);
+        let described = (target.volume.to_owned(), target.writer(), target.mode, standing);
         opened.described = target.is_single().then_some(described);
         return export_info(front, &target, found.as_ref());
     }

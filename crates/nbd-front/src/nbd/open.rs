@@ -39,7 +39,7 @@ const RIGHT_LOST: ExportRefusal = ExportRefusal::Forbidden(
      and attach it again",
 );
 
-const RIGHT_CHANGED: ExportRefusal =
+pub(super) const RIGHT_CHANGED: ExportRefusal =
     ExportRefusal::Platform("the volume's writer has changed during the handshake: try again");
 
 const STANDBY: ExportRefusal = ExportRefusal::Forbidden(
@@ -81,6 +81,8 @@ pub(super) struct Standing {
     pub(super) replaces: SessionId,
     pub(super) is_waiting: bool,
     pub(super) place: Place,
+    /// Whether the shard's format level counts claims.
+    pub(super) counts_claims: bool,
 }
 
 /// What a client wants to open.
@@ -101,7 +103,12 @@ pub(super) async fn standing(
     volume: Option<VolumeId>,
 ) -> Result<Standing, ExportRefusal> {
     if target.access == Access::Shared {
-        return Ok(Standing { replaces: SessionId::NONE, is_waiting: false, place: Place::None });
+        return Ok(Standing {
+            replaces: SessionId::NONE,
+            is_waiting: false,
+            place: Place::None,
+            counts_claims: false,
+        });
     }
     let (level, too_low) = match target.mode {
         WriterMode::Migratable | WriterMode::Incoming | WriterMode::Place => {
@@ -117,7 +124,9 @@ pub(super) async fn standing(
             let replaces = state.queue.replaced_by(state.right, target.writer(), target.mode);
             let replaces = state.queue.first_claim(state.right, state.level).unwrap_or(replaces);
             let place = state.queue.place_of(state.right, target.writer());
-            return Ok(Standing { replaces, is_waiting: state.queue.is_waiting(replaces), place });
+            let is_waiting = state.queue.is_waiting(replaces);
+            let counts_claims = state.level >= FormatLevel::HEALING;
+            return Ok(Standing { replaces, is_waiting, place, counts_claims });
         }
         if Instant::now() >= refuse_at {
             return Err(too_low);
