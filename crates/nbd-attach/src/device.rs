@@ -63,6 +63,16 @@ impl Device {
         holders.is_ok_and(|mut holders| holders.next().is_some())
     }
 
+    /// The name of the dm-crypt mapping that refers to the device.
+    pub fn encrypted_mapping(self, sys_block: &Path) -> Option<String> {
+        let holders = std::fs::read_dir(sys_block.join(self.name()).join("holders")).ok()?;
+        holders.flatten().find_map(|holder| {
+            let read = |file| std::fs::read_to_string(holder.path().join(file)).ok();
+            let name = read("dm/name")?.trim_end().to_owned();
+            read("dm/uuid")?.starts_with("CRYPT-").then_some(name)
+        })
+    }
+
     /// The device to ask the kernel for, which is never a held one. `None` lets the kernel choose.
     pub(crate) fn choose(wanted: Option<Self>, sys_block: &Path) -> io::Result<Option<Self>> {
         // The kernel skips an attached device by itself, and its choice is free of races.

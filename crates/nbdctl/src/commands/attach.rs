@@ -313,7 +313,12 @@ async fn grow(machine: &Machine, device: Device) -> Result<(), Failure> {
             human::exact_size(to)
         );
     }
-    println!("to grow its file system: resize2fs {device}, or xfs_growfs /mnt");
+    let mut mounted = device.to_string();
+    if let Some(mapping) = device.encrypted_mapping(Path::new(SYS_BLOCK)) {
+        println!("to grow its encrypted mapping: cryptsetup resize {mapping}");
+        mounted = format!("/dev/mapper/{mapping}");
+    }
+    println!("to grow its file system: resize2fs {mounted}, or xfs_growfs /mnt");
     Ok(())
 }
 

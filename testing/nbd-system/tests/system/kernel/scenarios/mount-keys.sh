@@ -57,7 +57,8 @@ device=$(device_of /mnt/db)
 mapping=cinderblock-${device##*/}
 [ "$(findmnt -no SOURCE /mnt/db)" = "/dev/mapper/$mapping" ]
 nbdctl volume grow db +32MiB
-nbdctl attach --grow "$device"
+advice=$(nbdctl attach --grow "$device")
+[[ $advice = *"cryptsetup resize $mapping"*"resize2fs /dev/mapper/$mapping"* ]]
 crypt resize "$mapping" < /dev/null
 resize2fs "/dev/mapper/$mapping"
 [ "$(df --output=size -m /mnt/db | tail -1)" -ge 80 ]
