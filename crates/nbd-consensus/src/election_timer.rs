@@ -27,9 +27,11 @@ pub(crate) struct ElectionTimer {
     leases: bool,
     /// Set while the leader is suspected to be dead.
     early_campaign: Option<EarlyCampaign>,
+    /// The term of the last withdrawn campaign, until a leader sends a message.
+    withdrawn_in: Option<u64>,
 }
 
-/// The campaign schedule after the connection to the leader broke.
+/// The campaign schedule after the connection to the leader broke, or the leader fell silent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct EarlyCampaign {
     /// Ticks until the next attempt.
@@ -55,6 +57,7 @@ impl ElectionTimer {
             leader: None,
             leases: false,
             early_campaign: None,
+            withdrawn_in: None,
         }
     }
 
@@ -72,6 +75,7 @@ impl ElectionTimer {
         self.leader = Some(leader);
         self.leases = leases;
         self.early_campaign = None;
+        self.withdrawn_in = None;
     }
 
     /// The last leader that sent a message.
@@ -103,6 +107,24 @@ impl ElectionTimer {
     /// Cancels the early campaign after a vote for another candidate.
     pub(crate) const fn cancel_early_campaign(&mut self) {
         self.early_campaign = None;
+    }
+
+    /// Gives up the campaign in favour of a rival, and returns `true`, at most once in a `term`.
+    /// A rival that receives no answers asks forever, and must not prevent every election.
+    pub(crate) fn withdraw(&mut self, term: u64) -> bool {
+        let is_first = self.withdrawn_in.replace(term) != Some(term);
+        if is_first {
+            self.cancel_early_campaign();
+        }
+        is_first
+    }
+
+    /// Whether this tick completes one and a half election timeouts of unexplained silence.
+    ///
+    /// Most random timeouts have started an election by then, so a leader that is merely slow loses
+    /// little. But the only follower that can win may have drawn a long timeout, or asked too soon.
+    pub(crate) const fn is_leader_overdue(&self) -> bool {
+        self.silence == self.election_ticks * 3 / 2 && self.early_campaign.is_none()
     }
 
     /// Whether an early campaign is due now. If so, schedules the next attempt.

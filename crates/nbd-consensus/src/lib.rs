@@ -33,6 +33,7 @@
 //!
 //! A broken connection ([`Input::LeaderLost`]) only removes the random delay before an election.
 //! Followers wait less if the leader has reported that it holds no lease ([`ReadMode::Quorum`]).
+//! A silence of one and a half election timeouts counts as a broken connection.
 //!
 //! # Membership
 //!

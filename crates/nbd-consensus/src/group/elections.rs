@@ -1,5 +1,7 @@
 //! Tick handling: a leader's heartbeats and lease, and a follower's campaigns.
 
+use std::cmp::Reverse;
+
 use nbd_model::{LogIndex, ReplicaId};
 use nbd_planted::{Fault, is_planted};
 use raft::StateRole;
@@ -45,6 +47,12 @@ impl Group {
         // frozen log, would send its node's clients to that leader forever.
         if is_barred && !self.election_timer.in_lease() {
             self.raw.raft.leader_id = raft::INVALID_ID;
+        }
+        // A follower without a leader may have voted or withdrawn, and must let that election end.
+        let raft = &self.raw.raft;
+        let is_free = raft.leader_id != raft::INVALID_ID || raft.state == StateRole::PreCandidate;
+        if is_free && self.election_timer.is_leader_overdue() {
+            self.leader_lost();
         }
         self.campaign_early_if_due();
     }
@@ -118,12 +126,32 @@ impl Group {
         self.campaign_early_if_due();
     }
 
-    /// Campaigns if an early attempt is due after `LeaderLost`. The attempt is harmless if the
+    /// Campaigns if an early attempt is due for a lost leader. The attempt is harmless if the
     /// leader is alive, because peers that still receive heartbeats grant no vote.
     fn campaign_early_if_due(&mut self) {
         let idle = matches!(self.raw.raft.state, StateRole::Follower | StateRole::PreCandidate);
         if idle && self.election_timer.take_attempt() {
             self.campaign();
+        }
+    }
+
+    /// Ends this replica's pre-vote if `request` asks for one for a better candidate. That one has
+    /// a more complete log, or an equal log and a lower id.
+    ///
+    /// Two replicas whose requests cross would grant each other the pre-vote, and then vote for
+    /// themselves. This split vote would cost a further election timeout.
+    pub(super) fn withdraw_for_rival(&mut self, request: &Message) {
+        let raft = &mut self.raw.raft;
+        if request.msg_type != MessageType::MsgRequestPreVote
+            || raft.state != StateRole::PreCandidate
+            || request.term <= raft.term
+        {
+            return;
+        }
+        let own = (raft.raft_log.last_term(), raft.raft_log.last_index(), Reverse(raft.id));
+        let rival = (request.log_term, request.index, Reverse(request.from));
+        if rival > own && self.election_timer.withdraw(raft.term) {
+            raft.become_follower(raft.term, raft::INVALID_ID);
         }
     }
 

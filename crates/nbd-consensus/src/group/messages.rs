@@ -49,6 +49,7 @@ impl Group {
         }
         self.record_contact(&message);
         self.renew_lease(&message);
+        self.withdraw_for_rival(&message);
         if self.log_frozen {
             strip_log_updates(&mut message);
         }

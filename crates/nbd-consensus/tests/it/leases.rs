@@ -166,7 +166,7 @@ fn a_hint_makes_failover_quick() {
     with.step(2, Input::LeaderLost);
     let ticks = ticks_to_failover(&mut with);
     assert!((9..=12).contains(&ticks), "{ticks}");
-    assert!(without >= 18, "{without}");
+    assert_eq!(without, ticks + 5, "silence alone takes half an election timeout longer");
     with.check_end();
 }
 

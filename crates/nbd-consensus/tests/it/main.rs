@@ -1,5 +1,6 @@
 //! Tests of whole groups, which check Raft's guarantees at every step.
 
+mod failover;
 mod faults;
 mod harness;
 mod leases;
