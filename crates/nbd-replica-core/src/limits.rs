@@ -27,7 +27,7 @@ pub(crate) const LOG_BATCH_BYTES_MAX: usize = 4 << 20;
 pub(crate) const TURN_BYTES: u64 = 64 << 10;
 
 /// A volume counts as active for this long after its last write. A writer with longer pauses can
-/// find a long queue, but does not slow other volumes all the time.
+/// find a longer queue, but does not slow other volumes all the time.
 pub(crate) const SHARE_ACTIVE: Duration = Duration::from_secs(1);
 
 /// In-flight bytes of a shard while small writes compete with other volumes. A small write then
@@ -36,6 +36,14 @@ pub(crate) const SHARE_NARROW_BYTES: u64 = 1 << 20;
 
 /// In-flight bytes of a shard while only large writes compete. They fill one write of the log.
 pub(crate) const SHARE_WIDE_BYTES: u64 = 4 << 20;
+
+/// The time that a shard's writes may be in flight, relative to one write that meets no queue. A
+/// busy disk needs 200 %: a write waits for the current flush, and then for its own.
+pub(crate) const SHARE_QUEUE_PERCENT: u32 = 250;
+
+/// A write that meets no queue counts as at least this slow. A queue of 100 ms is thus always
+/// allowed, which keeps the batches of a fast disk large.
+pub(crate) const SHARE_BASE_MIN: Duration = Duration::from_millis(40);
 
 /// Writes from this size on are large: eight of them fill [`SHARE_WIDE_BYTES`].
 pub(crate) const SHARE_LARGE_BYTES: u64 = 512 << 10;

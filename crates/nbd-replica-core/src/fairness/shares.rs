@@ -1,8 +1,8 @@
 //! Decides when the leaders of a node admit the mutations of their volumes.
 //!
-//! A volume that is alone on the node never waits. Otherwise each shard has a small window of bytes
-//! in flight, so that all later queues stay short, and its volumes take turns. Shards share no
-//! window, so a shard that cannot commit blocks no other.
+//! Each shard has a window of bytes in flight, so that all later queues stay short. A volume that
+//! is alone on the node gets the shard's whole [`Capacity`]. Otherwise the window is small, and the
+//! volumes take turns. Shards share no window, so a shard that cannot commit blocks no other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use nbd_model::{ShardId, VolumeId};
 
 use super::Turns;
+use super::capacity::Capacity;
 use crate::limits::{
     SHARE_ACTIVE, SHARE_EXEMPT_BYTES, SHARE_LARGE_BYTES, SHARE_NARROW_BYTES, SHARE_WIDE_BYTES,
 };
@@ -28,6 +29,9 @@ pub(super) struct Admitted {
     pub(super) demand: Demand,
     /// 0 for an exempt mutation. Many light volumes could otherwise keep the window full forever.
     window_bytes: u64,
+    /// The bytes in the shard's window before the admission.
+    ahead: u64,
+    at: Duration,
 }
 
 /// `T` is a waiting mutation. All times count from the same start.
@@ -50,6 +54,7 @@ struct Activity {
 #[derive(Debug)]
 struct ShardLoad<T> {
     window_bytes: u64,
+    capacity: Capacity,
     /// The bytes in flight, for each volume that has any.
     volumes: BTreeMap<VolumeId, u64>,
     waiting: Turns<VolumeId, (Demand, T)>,
@@ -80,10 +85,10 @@ impl<T> Shares<T> {
         let load = self.shards.entry(demand.shard).or_insert_with(ShardLoad::new);
         let own = load.volumes.get(&demand.volume).copied().unwrap_or(0);
         if own + demand.bytes <= SHARE_EXEMPT_BYTES && !load.waiting.has(demand.volume) {
-            return Some(load.admit(demand, 0));
+            return Some(load.admit(demand, 0, now));
         }
         let is_next = load.waiting.is_empty() && load.has_room(&self.activity, now);
-        is_next.then(|| load.admit(demand, demand.bytes))
+        is_next.then(|| load.admit(demand, demand.bytes, now))
     }
 
     pub(super) fn wait(&mut self, demand: Demand, mutation: T) {
@@ -92,11 +97,15 @@ impl<T> Shares<T> {
     }
 
     /// Ends a mutation. The caller must then take all [next](Self::next) ones.
-    pub(super) fn finish(&mut self, Admitted { demand, window_bytes }: Admitted, now: Duration) {
+    pub(super) fn finish(&mut self, admitted: Admitted, now: Duration) {
+        let Admitted { demand, window_bytes, ahead, at } = admitted;
         // After a slow write, a backlog would otherwise rush in before the client's next write.
         self.note(demand, now);
         let Some(load) = self.shards.get_mut(&demand.shard) else { return };
         load.window_bytes -= window_bytes;
+        if window_bytes > 0 {
+            load.capacity.record(window_bytes, ahead, now.saturating_sub(at), now);
+        }
         match load.volumes.get_mut(&demand.volume) {
             Some(own) if *own > demand.bytes => *own -= demand.bytes,
             _ => _ = load.volumes.remove(&demand.volume),
@@ -107,7 +116,7 @@ impl<T> Shares<T> {
     pub(super) fn next(&mut self, shard: ShardId, now: Duration) -> Option<(Admitted, T)> {
         let load = self.shards.get_mut(&shard).filter(|load| load.has_room(&self.activity, now))?;
         let (demand, mutation) = load.waiting.pop()?;
-        Some((load.admit(demand, demand.bytes), mutation))
+        Some((load.admit(demand, demand.bytes, now), mutation))
     }
 
     /// Removes the waiting mutations of a volume that match.
@@ -124,20 +133,26 @@ impl<T> Shares<T> {
 
 impl<T> ShardLoad<T> {
     fn new() -> Self {
-        Self { window_bytes: 0, volumes: BTreeMap::new(), waiting: Turns::default() }
+        Self {
+            window_bytes: 0,
+            capacity: Capacity::default(),
+            volumes: BTreeMap::new(),
+            waiting: Turns::default(),
+        }
     }
 
     fn has_room(&self, activity: &Activity, now: Duration) -> bool {
         // On a slow disk, a write can be in flight for longer than its volume counts as active.
         let is_alone = now >= activity.contended_until && self.volumes.len() <= 1;
         let window = if now < activity.small_until { SHARE_NARROW_BYTES } else { SHARE_WIDE_BYTES };
-        is_alone || self.window_bytes < window
+        (is_alone || self.window_bytes < window) && self.window_bytes < self.capacity.window(now)
     }
 
-    fn admit(&mut self, demand: Demand, window_bytes: u64) -> Admitted {
+    fn admit(&mut self, demand: Demand, window_bytes: u64, now: Duration) -> Admitted {
+        let ahead = self.window_bytes;
         self.window_bytes += window_bytes;
         *self.volumes.entry(demand.volume).or_default() += demand.bytes;
-        Admitted { demand, window_bytes }
+        Admitted { demand, window_bytes, ahead, at: now }
     }
 }
 
@@ -179,11 +194,47 @@ mod tests {
             }
             done.demand
         }
+
+        /// Shows with one write that the volume's shard is fast.
+        fn warm_up(&mut self, (shard, volume): (u32, u64)) {
+            assert_eq!(self.submit((shard, volume), MIB, 1), 1);
+            self.shares.finish(self.log.pop_back().unwrap(), self.now);
+        }
+
+        /// Sends 500 MiB at depth 64 over a link. Returns the longest time that a write was in
+        /// flight, and the used part of the link's rate.
+        fn stream(&mut self, per_mib: Duration, round_trip: Duration) -> (Duration, f64) {
+            let (start, mut sent, mut longest) = (self.now, self.now, Duration::ZERO);
+            self.submit((0, 1), MIB, 64);
+            for left in (0..500).rev() {
+                let admitted = self.log[0].at;
+                sent = sent.max(admitted) + per_mib;
+                self.now = sent + round_trip;
+                longest = longest.max(self.now - admitted);
+                self.finish();
+                self.submit((0, 1), MIB, usize::from(left >= 64));
+            }
+            (longest, (500 * per_mib).div_duration_f64(self.now - start))
+        }
     }
 
     #[test]
-    fn a_stream_is_bounded_only_while_another_volume_is_active() {
-        assert_eq!(Node::default().submit((0, 1), MIB, 64), 64);
+    fn a_lone_stream_fills_any_link_and_builds_no_long_queue() {
+        let mut node = Node::default();
+        for link in [[84, 1], [1, 1], [84, 20], [2, 20], [84, 300], [40, 150], [84, 1], [900, 1]] {
+            let [per_mib, round_trip] = link.map(Duration::from_millis);
+            let (longest, used) = node.stream(per_mib, round_trip);
+            let allowed = (3 * (per_mib + round_trip)).max(Duration::from_millis(100));
+            assert!(longest <= allowed && used > 0.9, "{link:?}: {longest:?}, {used}");
+            node.now += SHARE_ACTIVE;
+        }
+    }
+
+    #[test]
+    fn a_fast_stream_is_bounded_only_while_another_volume_is_active() {
+        let mut node = Node::default();
+        node.warm_up((0, 1));
+        assert_eq!(node.submit((0, 1), MIB, 64), 64);
         let mut node = Node::default();
         node.submit((0, 2), 4096, 1);
         node.finish();
@@ -195,6 +246,8 @@ mod tests {
         }
         assert!(node.log.len() < 16, "the client of the small write may send another one");
         node.now += SHARE_ACTIVE;
+        // The first of these was slow.
+        node.finish();
         node.finish();
         assert!(node.log.len() > 48);
     }
@@ -218,10 +271,12 @@ mod tests {
     fn neither_a_stuck_shard_nor_light_volumes_block_a_stream() {
         let mut node = Node::default();
         node.submit((0, 1), MIB, 64);
+        node.warm_up((1, 2));
         assert_eq!(node.submit((1, 2), MIB, 64), SHARE_WIDE_BYTES / MIB);
         (10..100).for_each(|light| assert_eq!(node.submit((2, light), SHARE_EXEMPT_BYTES, 1), 1));
         assert_eq!(node.submit((2, 3), MIB, 1), 1);
         node.now += SHARE_ACTIVE;
+        node.warm_up((3, 4));
         assert_eq!(node.submit((3, 4), MIB, 64), 64);
     }
 }
