@@ -103,7 +103,7 @@ impl NodeProcess {
     }
 
     pub fn grpc_address(&self) -> (&'static str, u16) {
-        ("127.0.0.1", self.grpc)
+        (self.nbd_address().0, self.grpc)
     }
 
     /// Gets `/health`, which changes the replicated counter. `None` if the node does not answer.

@@ -34,6 +34,7 @@ const TAIL_LINES: usize = 60;
 #[derive(Debug)]
 pub struct ServerProcess {
     name: String,
+    host: &'static str,
     nbd: u16,
     http: u16,
     program: PathBuf,
@@ -133,6 +134,7 @@ impl ServerProcess {
         let (child, paused, stop_count) = (None, false, Arc::default());
         Self {
             name,
+            host: "127.0.0.1",
             nbd,
             http,
             program,
@@ -150,6 +152,12 @@ impl ServerProcess {
     /// directory `tls`.
     pub fn set_client_tls(&mut self, tls: Tls) {
         self.client_tls = Some(tls);
+    }
+
+    /// Changes the IP address at which clients reach the server. The caller must change the
+    /// arguments to match.
+    pub const fn set_host(&mut self, host: &'static str) {
+        self.host = host;
     }
 
     /// Changes the ports for the next start. The caller must change the arguments to match.
@@ -337,16 +345,16 @@ impl ServerProcess {
     }
 
     pub fn nbd_address(&self) -> (&'static str, u16) {
-        ("127.0.0.1", self.nbd)
+        (self.host, self.nbd)
     }
 
     pub fn http_address(&self) -> (&'static str, u16) {
-        ("127.0.0.1", self.http)
+        (self.host, self.http)
     }
 
     /// The NBD URI of a volume on this server. `export` is not escaped, so it must be URL-safe.
     pub fn uri(&self, export: &str) -> String {
-        format!("nbd://127.0.0.1:{}/{export}", self.nbd)
+        format!("nbd://{}:{}/{export}", self.host, self.nbd)
     }
 
     /// Attaches a client to a volume on this server.
@@ -382,7 +390,7 @@ impl ServerProcess {
     /// This server as a target for a load.
     pub fn target(&self) -> Target {
         let (stop_count, tls) = (Arc::clone(&self.stop_count), self.client_tls.clone());
-        Target { name: self.name.clone(), host: "127.0.0.1", port: self.nbd, stop_count, tls }
+        Target { name: self.name.clone(), host: self.host, port: self.nbd, stop_count, tls }
     }
 
     /// The value of one series in `/metrics`, given as `name` or `name{label="value"}`. `None` if

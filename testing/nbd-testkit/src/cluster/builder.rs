@@ -16,6 +16,7 @@ use crate::ports::{Ports, free_ports};
 pub struct ClusterBuilder {
     name: String,
     shards: Vec<Vec<String>>,
+    hosts: Vec<&'static str>,
     auto_create: bool,
     default_size: String,
     arguments: Vec<String>,
@@ -31,6 +32,7 @@ impl ClusterBuilder {
         Self {
             name: "test".to_owned(),
             shards: vec![vec!["nbd-1-1".to_owned()]],
+            hosts: Vec::new(),
             auto_create: true,
             default_size: "64MiB".to_owned(),
             arguments: Vec::new(),
@@ -61,6 +63,13 @@ impl ClusterBuilder {
     #[must_use]
     pub fn replicas(mut self, count: usize) -> Self {
         self.shards = vec![(1..=count).map(|number| format!("nbd-1-{number}")).collect()];
+        self
+    }
+
+    /// The IP address of each node, in the order of their names. Default 127.0.0.1.
+    #[must_use]
+    pub fn hosts(mut self, hosts: &[&'static str]) -> Self {
+        self.hosts = hosts.to_vec();
         self
     }
 
@@ -175,7 +184,8 @@ impl ClusterBuilder {
                 environment: self.environment.clone(),
             })
         };
-        let nodes = ports.iter().enumerate().map(node).collect();
+        let mut nodes: Vec<NodeProcess> = ports.iter().enumerate().map(node).collect();
+        nodes.iter_mut().zip(&self.hosts).for_each(|(node, &host)| node.set_host(host));
         let (program, environment) = (self.program, self.environment);
         let mut cluster = Cluster {
             nodes,
@@ -198,11 +208,12 @@ impl ClusterBuilder {
 
     fn cluster_toml(&self, nodes: &BTreeMap<String, Ports>) -> String {
         let mut text = format!("name = {:?}\n", self.name);
-        for (name, Ports { nbd, grpc, http }) in nodes {
+        for (index, (name, Ports { nbd, grpc, http })) in nodes.iter().enumerate() {
+            let host = self.hosts.get(index).unwrap_or(&"127.0.0.1");
             let _ = write!(
                 text,
-                "[[nodes]]\nname = {name:?}\nnbd = \"127.0.0.1:{nbd}\"\n\
-                 grpc = \"127.0.0.1:{grpc}\"\nhttp = \"127.0.0.1:{http}\"\n"
+                "[[nodes]]\nname = {name:?}\nnbd = \"{host}:{nbd}\"\n\
+                 grpc = \"{host}:{grpc}\"\nhttp = \"{host}:{http}\"\n"
             );
         }
         for replicas in &self.shards {

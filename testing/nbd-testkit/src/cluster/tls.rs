@@ -13,10 +13,15 @@ impl Cluster {
     /// If the cluster has a CA, or its files cannot be written.
     pub fn create_ca(&mut self, policy: Policy) {
         let node = |node: &crate::NodeProcess| Node { name: node.name().into(), hosts: Vec::new() };
+        let others = self.nodes.iter().map(|it| it.nbd_address().0).filter(|it| *it != "127.0.0.1");
         let setup = Setup {
             cluster: self.name.clone(),
             nodes: self.nodes.iter().map(node).collect(),
-            hosts: vec!["127.0.0.1".to_owned(), "localhost".to_owned()],
+            hosts: ["127.0.0.1", "localhost"]
+                .into_iter()
+                .chain(others)
+                .map(str::to_owned)
+                .collect(),
             policy,
             validity: Validity::default(),
         };
