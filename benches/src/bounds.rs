@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use anyhow::{Result, ensure};
 
-use crate::spread::{Spread, rounded};
+use crate::spread::Spread;
 
 /// What the median of a figure must reach.
 #[derive(Debug, Clone, Copy)]
@@ -14,6 +14,18 @@ pub(crate) enum Bound {
     AtMost(f64),
     /// A ratio may differ from 1 by this much.
     NearOne(f64),
+}
+
+impl Bound {
+    /// The cells of the columns `bound` and `met`.
+    pub(crate) fn judge(self, median: f64) -> (String, &'static str) {
+        let (limit, is_met) = match self {
+            Self::AtLeast(min) => (format!("at least {min}"), median >= min),
+            Self::AtMost(max) => (format!("at most {max}"), median <= max),
+            Self::NearOne(max) => (format!("1 ± {max}"), (median - 1.0).abs() <= max),
+        };
+        (limit, if is_met { "yes" } else { "no" })
+    }
 }
 
 pub(crate) struct Report {
@@ -69,15 +81,9 @@ pub(crate) fn print_ratios(
 }
 
 fn row(what: &str, values: Vec<f64>, bound: Bound, details: &str) -> String {
-    let is_single = values.len() == 1;
     let spread = Spread::of(values).expect("each measurement has a round");
-    let (limit, is_met) = match bound {
-        Bound::AtLeast(min) => (format!("at least {min}"), spread.median >= min),
-        Bound::AtMost(max) => (format!("at most {max}"), spread.median <= max),
-        Bound::NearOne(max) => (format!("1 ± {max}"), (spread.median - 1.0).abs() <= max),
-    };
-    let figure = if is_single { rounded(spread.median) } else { spread.to_string() };
-    format!("| {what} | {figure} | {limit} | {} | {details} |", if is_met { "yes" } else { "no" })
+    let (limit, met) = bound.judge(spread.median);
+    format!("| {what} | {} | {limit} | {met} | {details} |", spread.brief())
 }
 
 #[cfg(test)]

@@ -104,11 +104,16 @@ pub(crate) const LOG: [&str; 4] = ["--name=log", "--rw=write", "--iodepth=1", "-
 impl Target {
     /// The export at `port`, for a client with the TLS directory `client`.
     pub(crate) fn with_tls(port: u16, client: &Path, dir: &Path) -> Result<Self> {
+        Self::with_tls_at(format!("nbds://localhost:{port}/{EXPORT}"), client, dir)
+    }
+
+    /// Like [`Self::with_tls`], for any `nbds://` URI.
+    pub(crate) fn with_tls_at(uri: String, client: &Path, dir: &Path) -> Result<Self> {
         let home = directory("home", dir)?;
         let pki = home.path().join(".pki");
         let linked = std::fs::create_dir(&pki).and_then(|()| symlink(client, pki.join("libnbd")));
         linked.with_context(|| format!("link the certificate into {}", pki.display()))?;
-        Ok(Self::NbdTls { uri: format!("nbds://localhost:{port}/{EXPORT}"), home: home.into() })
+        Ok(Self::NbdTls { uri, home: home.into() })
     }
 
     fn command(&self) -> Command {

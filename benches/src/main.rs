@@ -15,10 +15,12 @@
 //! [`pgbench`] runs a database through a real kernel, and [`encryption`] encrypted claims.
 //! [`groups`] checks the bounds of snapshot groups.
 //! [`migration`] checks the bounds of a live migration.
+//! [`network`] and [`catch_up`] put each node on its own host, in a network namespace.
 
 mod backup;
 mod bounds;
 mod carrying;
+mod catch_up;
 mod cgroup;
 mod compare;
 mod console;
@@ -31,18 +33,23 @@ mod first_build;
 mod groups;
 mod growth;
 mod guest;
+mod hosts;
 mod idle;
 mod memory;
 mod migration;
+mod network;
 mod pgbench;
+mod programs;
 mod restart;
 mod rounds;
 mod scale;
 mod secured;
 mod server;
 mod shares;
+mod side_by_side;
 mod snapshots;
 mod spread;
+mod sweeper;
 mod system;
 mod table;
 mod tls;
@@ -72,7 +79,7 @@ struct Args {
 }
 
 /// The disk and the program under test.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 struct Paths {
     /// Directory for the servers' data. Put it on the disk that you want to measure.
     #[arg(long, global = true, default_value = "target/bench-data")]
@@ -91,6 +98,10 @@ enum Measurement {
     Pgbench(pgbench::Args),
     /// Encrypted claims in a Linux guest, against their bounds.
     Encryption(encryption::Args),
+    /// Round trips, rates and waits on a network with delay, a limited rate and loss. Needs root.
+    Network(network::Args),
+    /// What a returning node receives, and the clients' rate meanwhile. Needs root.
+    CatchUp(catch_up::Args),
     /// Client stalls when the leader fails.
     Failover(failover::Args),
     /// Time that a killed replica needs to replay a full log.
@@ -131,9 +142,26 @@ enum Measurement {
     FirstBuild(first_build::Args),
 }
 
+impl Measurement {
+    /// Whether the benchmark creates only files, and processes of its own process group.
+    const fn can_be_swept(&self) -> bool {
+        matches!(
+            self,
+            Self::Network(_)
+                | Self::CatchUp(_)
+                | Self::Failover(_)
+                | Self::Tls(_)
+                | Self::Versus(_)
+        )
+    }
+}
+
 fn main() -> Result<()> {
     let Args { compare, mut paths, measurement } = Args::parse();
     std::fs::create_dir_all(&paths.dir).context("create the data directory")?;
+    if measurement.as_ref().is_some_and(Measurement::can_be_swept) {
+        paths.dir = sweeper::continue_in_child(&paths.dir)?;
+    }
     // The links to `nbdctl` must exist until the measurement ends.
     let services = paths.nbdctl.as_ref().map(|nbdctl| server::Services::link(nbdctl, &paths.dir));
     let services = services.transpose()?;
@@ -144,6 +172,8 @@ fn main() -> Result<()> {
         None => compare::run(&compare, &paths),
         Some(Measurement::Pgbench(args)) => pgbench::run(&args, &paths),
         Some(Measurement::Encryption(args)) => encryption::run(&args, &paths),
+        Some(Measurement::Network(args)) => network::run(&args, &paths),
+        Some(Measurement::CatchUp(args)) => catch_up::run(&args, &paths),
         Some(Measurement::Failover(args)) => failover::run(&args, &paths),
         Some(Measurement::Restart(args)) => restart::run(&args, &paths),
         Some(Measurement::Idle(args)) => idle::run(&args, &paths),

@@ -16,6 +16,8 @@ pub(crate) enum Encryption {
     None,
     /// Only those between clients and the load balancer.
     Clients,
+    /// Only those between the processes of the cluster.
+    Processes,
     All,
 }
 
@@ -36,11 +38,13 @@ impl Secured {
         let mut builder = Cluster::builder().replicas(3).program(&paths.replica).under(&paths.dir);
         if encryption == Encryption::All {
             builder = builder.tls(Policy::default());
+        } else if encryption == Encryption::Processes {
+            builder = builder.tls(Policy { clients: Mode::Allow, ..Policy::default() });
         }
         let mut cluster = builder.name(CLUSTER).default_size(&format!("{VOLUME_BYTES}B")).start();
         cluster.wait_until_serving();
         let (mut balancer, client, ca) = match encryption {
-            Encryption::None => (cluster.balancer(), None, None),
+            Encryption::None | Encryption::Processes => (cluster.balancer(), None, None),
             Encryption::Clients => {
                 let policy = Policy { nodes: Mode::Allow, ..Policy::default() };
                 let ca = TestCa::new(CLUSTER, &[], policy);
@@ -63,6 +67,7 @@ impl Secured {
         match self.encryption {
             Encryption::None => "plain",
             Encryption::Clients => "TLS for clients",
+            Encryption::Processes => "TLS between processes",
             Encryption::All => "TLS everywhere",
         }
     }

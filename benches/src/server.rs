@@ -27,7 +27,7 @@ impl Services {
     pub(crate) fn link(nbdctl: &Path, dir: &Path) -> Result<Self> {
         let nbdctl = nbdctl.canonicalize().with_context(|| format!("find {}", nbdctl.display()))?;
         let links = directory("programs", dir)?;
-        for service in ["nbd-replica", "nbd-lb", "nbd-control"] {
+        for service in ["nbd-replica", "nbd-lb", "nbd-control", "nbdctl"] {
             let link = links.path().join(service);
             symlink(&nbdctl, &link).with_context(|| format!("create {}", link.display()))?;
         }

@@ -28,6 +28,11 @@ impl Spread {
         let outside = (count / 2).saturating_sub(margin + 1);
         Self::of(values[outside..count - outside].to_vec())
     }
+
+    /// The text, without a range if all rounds agree.
+    pub(crate) fn brief(self) -> String {
+        if self.min < self.max { self.to_string() } else { rounded(self.median) }
+    }
 }
 
 impl fmt::Display for Spread {

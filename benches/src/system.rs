@@ -1,5 +1,5 @@
-//! The storage systems that a comparison measures. Each listens on loopback only, and removes its
-//! data when it is dropped. Each answers a write only when the write is durable.
+//! The storage systems that a comparison measures. No other machine can reach them. Each removes
+//! its data when it is dropped, and answers a write only when the write is durable.
 
 mod bare;
 mod ceph;

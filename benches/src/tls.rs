@@ -1,7 +1,7 @@
 //! Measures the cost of TLS: rates, the memory of idle clients, and the pause in a failover.
 //!
 //! Each figure has a reference without TLS in the same run. The rates are also compared with nbdkit
-//! over TLS.
+//! over TLS, or else with an older program.
 
 use std::time::{Duration, Instant};
 
@@ -10,16 +10,19 @@ use clap::value_parser;
 use nbd_testkit::load::{Load, LoadOptions};
 
 use crate::Paths;
+use crate::bounds::Bound;
 use crate::counters::Disk;
 use crate::failover::longest_stalls;
 use crate::idle::resident_mib;
+use crate::programs::{Program, Programs};
 use crate::rounds::{FilledSize, Rounds, Run, Series};
 use crate::secured::{Encryption, Secured};
 use crate::server::EXPORT;
+use crate::side_by_side::{SideBySide, Values};
 use crate::spread::Spread;
 use crate::system::System;
 use crate::table;
-use crate::workload::{Seconds, select};
+use crate::workload::{Seconds, Workload, select};
 
 /// Replies that each client must receive before and after each failover.
 const ANSWERS_BETWEEN: u64 = 3;
@@ -29,6 +32,8 @@ const SETTLE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
+    #[command(flatten)]
+    programs: Programs,
     /// Number of rounds of each job. 0 skips the jobs.
     #[arg(long, default_value_t = 5)]
     rounds: u32,
@@ -57,21 +62,25 @@ pub(crate) struct Args {
 /// If a client's request fails.
 pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     nbd_service::open_files::raise_limit();
+    let programs = args.programs.list(paths)?;
     if args.rounds > 0 {
-        rates(args, paths)?;
+        rates(args, &programs)?;
     }
     for encryption in [Encryption::None, Encryption::All] {
-        if args.idle_clients > 0 {
-            idle_memory(args.idle_clients, &Secured::start(encryption, paths)?)?;
-        }
-        if args.kills > 0 {
-            failovers(args, &mut Secured::start(encryption, paths)?)?;
+        for Program { name, paths, .. } in &programs {
+            if args.idle_clients > 0 {
+                idle_memory(name, args.idle_clients, &Secured::start(encryption, paths)?)?;
+            }
+            if args.kills > 0 {
+                failovers(name, args, &mut Secured::start(encryption, paths)?)?;
+            }
         }
     }
     Ok(())
 }
 
-fn rates(args: &Args, paths: &Paths) -> Result<()> {
+fn rates(args: &Args, programs: &[Program]) -> Result<()> {
+    let paths = &programs[0].paths;
     let workloads = select(&args.only, Seconds::all(args.seconds))?;
     let rounds = Rounds {
         count: args.rounds,
@@ -80,8 +89,13 @@ fn rates(args: &Args, paths: &Paths) -> Result<()> {
         reference_seconds: None,
         interleaves: false,
     };
+    if programs.len() > 1 {
+        return compare_programs(programs, &rounds, &workloads);
+    }
     let mut systems = Vec::new();
-    for encryption in [Encryption::None, Encryption::Clients, Encryption::All] {
+    for encryption in
+        [Encryption::None, Encryption::Clients, Encryption::Processes, Encryption::All]
+    {
         systems.push(System::secured(Secured::start(encryption, paths)?, &paths.dir)?);
     }
     systems.push(System::secured_leader(paths)?);
@@ -94,6 +108,40 @@ fn rates(args: &Args, paths: &Paths) -> Result<()> {
         println!("The ratios, with the 95 % confidence intervals of their medians:\n");
         println!("{}", intervals(&outcome.series));
     }
+    Ok(())
+}
+
+/// Prints the share of its own plain rate that each program keeps.
+fn compare_programs(programs: &[Program], rounds: &Rounds, workloads: &[Workload]) -> Result<()> {
+    let encryptions = [Encryption::None, Encryption::Processes, Encryption::All];
+    let mut systems = Vec::new();
+    for Program { paths, .. } in programs {
+        for encryption in encryptions {
+            systems.push(System::secured(Secured::start(encryption, paths)?, &paths.dir)?);
+        }
+    }
+    let table = SideBySide::begin("what", programs.iter().map(|it| it.name));
+    for workload in workloads {
+        let (job, outcome) = (workload.job, rounds.run(workload, &mut systems)?);
+        let is_large_read = job.reads() && job.block_kib >= 1024;
+        for (at, encryption) in encryptions.into_iter().enumerate() {
+            let print = |what: &str, min: Option<f64>, figure: &dyn Fn(&[Series]) -> Vec<f64>| {
+                let values: Values = outcome.series.chunks(encryptions.len()).map(figure).collect();
+                let what = format!("{}, {}: {what}", job.name, outcome.series[at].system);
+                table.print(&what, &values, min.map(Bound::AtLeast));
+            };
+            print(job.unit(), None, &|own| own[at].values(Run::rate));
+            print("CPU µs", None, &|own| own[at].values(Run::server_cpu_us));
+            let min = match encryption {
+                Encryption::None => continue,
+                Encryption::Processes => Some(if is_large_read { 0.75 } else { 0.85 }),
+                Encryption::Clients | Encryption::All => is_large_read.then_some(0.6),
+            };
+            print("share of the plain rate", min, &|own| own[at].ratios(&own[0], Run::rate));
+        }
+        outcome.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
+    }
+    println!();
     Ok(())
 }
 
@@ -111,7 +159,7 @@ fn intervals(all: &[Series]) -> String {
     table::markdown(&rows)
 }
 
-fn idle_memory(count: usize, secured: &Secured) -> Result<()> {
+fn idle_memory(program: &str, count: usize, secured: &Secured) -> Result<()> {
     let mut clients = Vec::new();
     for _ in 0..count {
         let mut client = secured.balancer.connect(EXPORT)?;
@@ -120,11 +168,14 @@ fn idle_memory(count: usize, secured: &Secured) -> Result<()> {
     }
     std::thread::sleep(SETTLE);
     let mib = resident_mib(&[(&secured.balancer, "balancer")])[0];
-    println!("{}: the load balancer has {mib:.0} MiB with {count} idle clients", secured.name());
+    println!(
+        "{program}, {}: the load balancer has {mib:.0} MiB with {count} idle clients",
+        secured.name()
+    );
     Ok(())
 }
 
-fn failovers(args: &Args, secured: &mut Secured) -> Result<()> {
+fn failovers(program: &str, args: &Args, secured: &mut Secured) -> Result<()> {
     let options = LoadOptions {
         threads: args.clients,
         depth: 1,
@@ -148,7 +199,8 @@ fn failovers(args: &Args, secured: &mut Secured) -> Result<()> {
     let mut pauses = longest_stalls(&begins, &finished.stalls);
     pauses.sort_unstable();
     println!(
-        "{}: {} clients pause for {} ms in the median failover, and {} ms in the worst of {}",
+        "{program}, {}: {} clients pause for {} ms in the median failover, and {} ms in the worst \
+         of {}",
         secured.name(),
         args.clients,
         pauses[pauses.len() / 2].as_millis(),

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use nbd_testkit::{Cluster, NodeProcess, ServerProcess};
 
-use self::load::Load;
+pub(crate) use self::load::Load;
 use crate::Paths;
 use crate::server::{EXPORT, cluster_with_volumes_of};
 
-const MIB: f64 = 1_048_576.0;
+pub(crate) const MIB: f64 = 1_048_576.0;
 
 /// Maximum ratio of copied bytes to the shard's data plus the concurrent writes.
 const RATIO_MAX: f64 = 1.5;
@@ -85,7 +85,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
 }
 
 /// Measures the clients' write rate in bytes per second.
-fn rate_of(load: &Load, time: Duration) -> Result<f64> {
+pub(crate) fn rate_of(load: &Load, time: Duration) -> Result<f64> {
     let (started, written) = (Instant::now(), load.written()?);
     thread::sleep(time);
     Ok(float(load.written()? - written) / started.elapsed().as_secs_f64())
@@ -169,7 +169,7 @@ const fn float(bytes: u64) -> f64 {
 }
 
 /// The highest term that any node knows.
-fn term(cluster: &Cluster) -> Result<f64> {
+pub(crate) fn term(cluster: &Cluster) -> Result<f64> {
     let terms = (0..3).filter_map(|at| cluster.at(at).metric("raft_term{shard=\"0\"}"));
     terms.max_by(f64::total_cmp).context("no node reports its term")
 }

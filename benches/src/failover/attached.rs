@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use nbd_testkit::{Cluster, ConnectOptions, NbdClient};
 
-use super::LeaderFault;
+use super::logs::Logs;
+use super::{Failover, LeaderFault};
 use crate::server::{EXPORT, VOLUME_BYTES};
 
 const BLOCK_BYTES: usize = 4096;
@@ -21,9 +22,25 @@ const WRITES_BEFORE: usize = 100;
 /// The measurement fails if a write takes longer than this.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Fails the leader once, and returns the length of the stall.
-pub(super) fn fail_leader(cluster: &mut Cluster, fault: &LeaderFault) -> Result<Duration> {
-    cluster.wait_until_serving();
+/// Fails the leader `times` times.
+pub(super) fn run(
+    cluster: &mut Cluster,
+    fault: &LeaderFault,
+    times: usize,
+    rest: Duration,
+) -> Result<Vec<Failover>> {
+    let (mut logs, mut failovers) = (Logs::default(), Vec::new());
+    for _ in 0..times {
+        thread::sleep(rest);
+        let (began, pause) = fail_leader(cluster, fault)?;
+        cluster.wait_until_serving();
+        failovers.push(Failover { began, pause, log: logs.take(cluster, None) });
+    }
+    Ok(failovers)
+}
+
+/// Fails the leader once, and returns the start and the length of the stall.
+fn fail_leader(cluster: &mut Cluster, fault: &LeaderFault) -> Result<(Instant, Duration)> {
     let leader = cluster.wait_leader();
     let survivor = cluster.followers()[0];
     let options = ConnectOptions {
@@ -44,7 +61,7 @@ pub(super) fn fail_leader(cluster: &mut Cluster, fault: &LeaderFault) -> Result<
     stop.store(true, Ordering::Relaxed);
     (fault.restore)(cluster.at_mut(leader));
     let _ = writer.join();
-    stall
+    Ok((lost, stall?))
 }
 
 /// The time from `lost` until the first write sent after `lost` is acknowledged.

@@ -6,38 +6,33 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use nbd_testkit::load::{Load, LoadOptions, Stall};
-use nbd_testkit::{ServerProcess, seed};
+use nbd_testkit::{Cluster, ServerProcess, seed};
 
-use super::LeaderFault;
-use crate::Paths;
-use crate::server::cluster;
+use super::logs::Logs;
+use super::{Failover, LeaderFault};
 
 /// Replies that each client must receive before and after each failover.
 const ANSWERS_BETWEEN: u64 = 100;
-
-/// The result of a successful measurement.
-pub(super) struct FailoverResult {
-    /// The longest stall of each failover.
-    pub(super) stalls: Vec<Duration>,
-    /// Number of requests that were answered correctly, all without a reconnect.
-    pub(super) answers: u64,
-    /// Number of operations on shared sectors that passed the linearizability check.
-    pub(super) checked: usize,
-}
 
 /// Fails the leader `times` times.
 ///
 /// # Errors
 /// On a disconnect, an error reply, a missing reply or wrong data.
-pub(super) fn run(fault: &LeaderFault, times: usize, paths: &Paths) -> Result<FailoverResult> {
-    let mut cluster = cluster(3, &paths.dir, &paths.replica);
+pub(super) fn run(
+    cluster: &mut Cluster,
+    fault: &LeaderFault,
+    times: usize,
+    rest: Duration,
+) -> Result<Vec<Failover>> {
     let balancer = cluster.balancer();
     let seed = seed();
     let load = Load::start(&[balancer.target()], LoadOptions { seed, ..LoadOptions::default() });
-    let mut begins = Vec::new();
+    let (mut begins, mut logs, mut texts) = (Vec::new(), Logs::default(), Vec::new());
     for _ in 0..times {
         cluster.wait_until_serving();
         wait_for_answers(&load, &balancer)?;
+        std::thread::sleep(rest);
+        texts.push(logs.take(cluster, Some(&balancer)));
         let leader = cluster.wait_leader();
         begins.push(Instant::now());
         (fault.inject)(cluster.at_mut(leader));
@@ -46,14 +41,17 @@ pub(super) fn run(fault: &LeaderFault, times: usize, paths: &Paths) -> Result<Fa
     }
     cluster.wait_until_serving();
     wait_for_answers(&load, &balancer)?;
+    texts.push(logs.take(cluster, Some(&balancer)));
     let mut finished = load.stop().map_err(|failure| anyhow!(failure))?;
     for target in cluster.targets().iter().chain([&balancer.target()]) {
         finished.verify(target).map_err(|failure| anyhow!(failure))?;
     }
-    let checked = finished.check_history().map_err(|failure| anyhow!(failure))?;
+    finished.check_history().map_err(|failure| anyhow!(failure))?;
     cluster.wait_until_equal();
     let stalls = longest_stalls(&begins, &finished.stalls);
-    Ok(FailoverResult { stalls, answers: finished.operations, checked })
+    // The first text is from the start of the cluster.
+    let failovers = begins.into_iter().zip(stalls).zip(texts.into_iter().skip(1));
+    Ok(failovers.map(|((began, pause), log)| Failover { began, pause, log }).collect())
 }
 
 fn wait_for_answers(load: &Load, balancer: &ServerProcess) -> Result<()> {

@@ -32,6 +32,8 @@ const SCATTER: u64 = 2_654_435_761;
 /// State shared between the client threads and the [`Load`].
 #[derive(Debug, Default)]
 struct Shared {
+    /// Whether the clients skip the sequential pass.
+    is_prefilled: bool,
     stop: AtomicBool,
     /// Bytes that were acknowledged.
     written: AtomicU64,
@@ -43,7 +45,7 @@ struct Shared {
 
 /// The running clients.
 #[derive(Debug)]
-pub(super) struct Load {
+pub(crate) struct Load {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<Region>>,
 }
@@ -66,7 +68,31 @@ impl Load {
         write_bytes: u64,
         clients: u64,
     ) -> Result<Self> {
-        let (shared, blocks) = (Arc::new(Shared::default()), size / write_bytes);
+        Self::spawn(Shared::default(), server, volume, size, write_bytes, clients)
+    }
+
+    /// Like [`Self::start`], for a volume that already has data. All writes are scattered. Drop the
+    /// load to end it, because it does not know the other blocks.
+    pub(crate) fn overwrite(
+        server: &ServerProcess,
+        volume: &str,
+        size: u64,
+        write_bytes: u64,
+        clients: u64,
+    ) -> Result<Self> {
+        let shared = Shared { is_prefilled: true, ..Shared::default() };
+        Self::spawn(shared, server, volume, size, write_bytes, clients)
+    }
+
+    fn spawn(
+        shared: Shared,
+        server: &ServerProcess,
+        volume: &str,
+        size: u64,
+        write_bytes: u64,
+        clients: u64,
+    ) -> Result<Self> {
+        let (shared, blocks) = (Arc::new(shared), size / write_bytes);
         let mut threads = Vec::new();
         for number in 0..clients {
             let mut client = server.connect(volume).context("attach a client")?;
@@ -89,7 +115,7 @@ impl Load {
     ///
     /// # Errors
     /// If a client got an error reply or wrong data, or lost its connection.
-    pub(super) fn written(&self) -> Result<u64> {
+    pub(crate) fn written(&self) -> Result<u64> {
         match &*lock(&self.shared.failure) {
             Some(failure) => bail!("{failure}"),
             None => Ok(self.shared.written.load(Ordering::Relaxed)),
@@ -146,7 +172,7 @@ impl Region {
         let count = self.blocks.end - self.blocks.start;
         // The block of each in-flight write, by cookie.
         let mut in_flight: HashMap<u64, u64> = HashMap::new();
-        let mut number = 0;
+        let mut number = if shared.is_prefilled { count } else { 0 };
         while !shared.stop.load(Ordering::Relaxed) {
             let scattered = number >= count;
             let nth = if scattered { number.wrapping_mul(SCATTER) % count } else { number };
