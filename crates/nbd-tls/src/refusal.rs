@@ -97,10 +97,14 @@ impl fmt::Display for Reason {
                 "the certificate is from a foreign CA, or its chain lacks an intermediate \
                  certificate; compare its issuer with ca-cert.pem"
             }
-            Self::Expired => "the certificate has expired; renew it with `nbdctl ca renew`",
+            Self::Expired => {
+                "the certificate has expired; use `nbdctl invite` or `nbdctl ca renew`"
+            }
             Self::NotYetValid => "the certificate is not valid yet; check the clocks",
-            Self::Revoked => "the certificate is revoked; `nbdctl ca issue` creates a new one",
-            Self::NoCertificate => "no certificate was presented; `nbdctl ca issue` creates one",
+            Self::Revoked => "the certificate is revoked; use `nbdctl invite` or `nbdctl ca issue`",
+            Self::NoCertificate => {
+                "no certificate was presented; use `nbdctl invite` or `nbdctl ca issue`"
+            }
             Self::NoRights => "the certificate has no rights here; check its role",
             Self::WrongName => "the certificate is for another name",
             Self::BadCertificate => "the certificate is not acceptable",
@@ -200,3 +204,16 @@ impl fmt::Display for Refusal {
 }
 
 impl std::error::Error for Refusal {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_way_to_a_new_certificate_fits_both_kinds_of_cluster() {
+        for reason in [Reason::Expired, Reason::Revoked, Reason::NoCertificate] {
+            let text = reason.to_string();
+            assert!(text.contains("nbdctl invite") && text.contains("nbdctl ca "), "{text}");
+        }
+    }
+}
