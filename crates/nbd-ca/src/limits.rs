@@ -37,6 +37,9 @@ pub(crate) const SHARED_BYTES_MAX: usize = 512 << 10;
 /// Clients and tokens stop here. The rest is for machines, without which nothing works.
 pub(crate) const SHARED_NEW_BYTES_MAX: usize = SHARED_BYTES_MAX / 8 * 7;
 
+/// Health warns from here on, while some dozens of further clients still fit.
+pub(crate) const SHARED_WARNING_BYTES: usize = SHARED_NEW_BYTES_MAX / 5 * 4;
+
 /// Superseded certificates stay for this long after they expire, because a connection can outlive
 /// its certificate. Removed tokens stay as long, for machines that have missed the removal.
 pub(crate) const KEPT_FOR: SignedDuration = SignedDuration::from_hours(365 * 24);

@@ -31,7 +31,7 @@ use self::invitations::Invited;
 pub(crate) use self::machines::{MACHINE_ROLES, check_unreserved, machine_directory};
 pub use self::machines::{ROOT, check_machine};
 use self::tokens::Token;
-use crate::limits::{DAY, KEPT_FOR, SHARED_NEW_BYTES_MAX};
+use crate::limits::{DAY, KEPT_FOR, SHARED_NEW_BYTES_MAX, SHARED_WARNING_BYTES};
 use crate::record::{Issued, Record};
 use crate::validity::now;
 use crate::{Authority, Error};
@@ -107,6 +107,12 @@ impl AccessRecord {
         invitations.retain(|invited| invited.expires > now - DAY);
     }
 
+    /// Whether the record will soon refuse new clients and tokens, or does so already.
+    #[must_use]
+    pub fn is_almost_full(&self) -> bool {
+        self.check_room_with_renewals(SHARED_WARNING_BYTES).is_err()
+    }
+
     /// Fails unless the record would still fit after the revocation of all that it holds.
     fn check_room(&self, bytes_max: usize) -> Result<(), Error> {
         let all = || self.0.holders.iter().flat_map(|holder| &holder.certificates);
@@ -121,12 +127,16 @@ impl AccessRecord {
         Ok(())
     }
 
-    /// A new client or token must leave room for the renewals of all names.
     fn check_room_for_new(&self) -> Result<(), Error> {
+        self.check_room_with_renewals(SHARED_NEW_BYTES_MAX)
+    }
+
+    /// A new client or token must leave room for the renewals of all names.
+    fn check_room_with_renewals(&self, bytes_max: usize) -> Result<(), Error> {
         let live = self.0.holders.iter().filter(|holder| !holder.is_revoked());
         let coming: usize =
             live.map(|it| CERTIFICATES_PER_NAME.saturating_sub(it.certificates.len())).sum();
-        self.check_room(SHARED_NEW_BYTES_MAX.saturating_sub(coming * CERTIFICATE_BYTES))
+        self.check_room(bytes_max.saturating_sub(coming * CERTIFICATE_BYTES))
     }
 
     fn shared(&self) -> &Shared {

@@ -319,3 +319,14 @@ fn a_machine_that_is_shut_out_keeps_no_way_in() {
     trust.ca_certificates += &rcgen::generate_simple_self_signed(Vec::new()).unwrap().cert.pem();
     assert!(install_trust(&cluster.ca.directory(BALANCER), &trust).is_err());
 }
+
+#[test]
+fn the_record_is_almost_full_well_before_it_refuses_a_client() {
+    let mut cluster = Cluster::new();
+    cluster.add(Client, "web");
+    let (record, client) = (&mut cluster.record.clone(), cluster.record.0.holders[4].clone());
+    record.0.holders.resize(200, client.clone());
+    assert!(!record.is_almost_full());
+    record.0.holders.resize(285, client);
+    assert!(record.is_almost_full() && record.check_room_for_new().is_ok());
+}

@@ -37,6 +37,7 @@ async fn access(api: &Api) -> Option<AccessView> {
         revocation_number: record.revocation_number(),
         rotation: record.rotation_step(),
         has_bundle: record.has_bundle(),
+        is_almost_full: record.is_almost_full(),
         machines: api.control_processes().await,
     })
 }

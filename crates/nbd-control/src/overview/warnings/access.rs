@@ -1,4 +1,5 @@
-//! Control APIs that do not follow the access record, and an unfinished change of the CA.
+//! Control APIs that do not follow the access record, a full record, and an unfinished change of
+//! the CA.
 
 use nbd_api::HealthWarning;
 use nbd_api::access::{ControlProcess, RotationStep};
@@ -16,6 +17,7 @@ pub(crate) struct AccessView {
     pub(crate) rotation: RotationStep,
     /// Whether `nbd-kube` renews the certificates of the processes.
     pub(crate) has_bundle: bool,
+    pub(crate) is_almost_full: bool,
     /// The machines that `init` or `join` has set up, with the answers of their control APIs.
     pub(crate) machines: Vec<(String, Result<ControlProcess, String>)>,
 }
@@ -66,6 +68,12 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         let advice = "continue it with `nbdctl ca rotate`, which names who is missing".to_owned();
         warnings.push(warning("rotation_unfinished", None, message, advice));
     }
+    if access.is_almost_full {
+        let message = "the record of certificates and tokens is over 80 % full".to_owned();
+        let advice = "a full record refuses new clients: find unused ones with `nbdctl ca list`, \
+                      and run `nbdctl ca revoke`";
+        warnings.push(warning("access_record_full", None, message, advice.to_owned()));
+    }
     warnings
 }
 
@@ -89,8 +97,13 @@ mod tests {
         let answers = [Ok(process(3, true)), Ok(process(2, false)), silent(), silent()];
         let machines = overview.nodes.keys().cloned().zip(answers).collect();
         let rotation = RotationStep::Trust;
-        overview.access =
-            Some(AccessView { revocation_number: 3, rotation, has_bundle: false, machines });
+        overview.access = Some(AccessView {
+            revocation_number: 3,
+            rotation,
+            has_bundle: false,
+            is_almost_full: true,
+            machines,
+        });
         assert_eq!(
             messages(&overview),
             [
@@ -98,6 +111,7 @@ mod tests {
                 "the control API of n2 lacks a key of the CA",
                 "the control API of n3 does not answer: refused",
                 "a change of the CA is unfinished, so the old CA is still trusted",
+                "the record of certificates and tokens is over 80 % full",
             ]
         );
     }
@@ -110,8 +124,13 @@ mod tests {
         overview.own_tls = Some(tls);
         assert_eq!(overview.warnings(), []);
         let (rotation, machines) = (RotationStep::None, Vec::new());
-        overview.access =
-            Some(AccessView { revocation_number: 3, rotation, has_bundle: false, machines });
+        overview.access = Some(AccessView {
+            revocation_number: 3,
+            rotation,
+            has_bundle: false,
+            is_almost_full: false,
+            machines,
+        });
         assert_eq!(overview.warnings()[0].advice, FOLLOW_MAP);
     }
 }
