@@ -104,6 +104,7 @@ pub(super) async fn start(
         opened => opened?,
     };
     let disk = open_disk(disk, &config.data_dir).await?;
+    stored.check_shard_count(&config)?;
 
     let known = cluster_id::at_start(&config.cluster, config.security(), &store)
         .and_then(|known| stored.confirm(&config, &known).map(|()| known))

@@ -11,7 +11,7 @@ use nbd_service::workers::run_blocking;
 use nbd_store::{AssignedIdFile, Identity, MapFile};
 use tracing::warn;
 
-use crate::{Config, StartError};
+use crate::{Config, InvalidConfig, StartError};
 
 /// What a data directory says before its store opens. The store reports unreadable files later.
 #[derive(Debug, Default)]
@@ -59,6 +59,18 @@ impl Stored {
     pub(crate) fn must_ask(&self, config: &Config) -> bool {
         let is_empty = self.identity.is_none();
         !config.live.follows_map() && (is_empty || self.is_damaged || config.shards.is_empty())
+    }
+
+    /// With manual placement, the file says where the shards are, but must not change their number.
+    /// Other nodes cannot object if their files have the same change.
+    pub(crate) fn check_shard_count(&self, config: &Config) -> Result<(), InvalidConfig> {
+        let configured = config.cluster.shard_count().get() as usize;
+        match self.map.as_ref().map(ClusterMap::roots) {
+            Some(mapped) if mapped != configured => {
+                Err(InvalidConfig::ShardCount { configured, mapped })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Compares the map with the ID that the store has. A node without replicas gets its ID here.

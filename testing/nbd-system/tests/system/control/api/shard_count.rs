@@ -1,11 +1,11 @@
-//! Load balancers and control APIs whose file has another number of shards than the cluster.
+//! Processes whose file has another number of shards than the cluster.
 
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use nbd_model::{ShardId, shard_of};
-use nbd_testkit::{Cluster, ServerProcess, http, list_exports};
+use nbd_testkit::{Cluster, ServerProcess, http, list_exports, wait_until};
 
 use crate::control::api::{control, create};
 
@@ -53,4 +53,20 @@ fn processes_with_an_added_shard_refuse_to_serve() {
         assert!(answer.status == 503 && is_clear, "{answer:?}");
     }
     assert!(list_exports(added.at(1).nbd_address()).unwrap().is_empty());
+}
+
+#[test]
+fn a_node_remembers_the_number_of_shards() {
+    let builder = Cluster::builder().argument("--log-segment-bytes=4MiB");
+    let mut cluster = builder.clone().start();
+    wait_until("the stored map", || cluster.at(0).data_directory().join("map").exists());
+    cluster.at_mut(0).kill_9();
+
+    let mut changed = builder.shards(&[&["nbd-1-1"], &["nbd-2-1"]]).prepare();
+    let node = changed.at_mut(0);
+    node.set_data_directory(cluster.at(0).data_directory());
+    node.spawn();
+    wait_until("the refusal", || !node.is_running());
+    assert!(node.stderr().contains("is 2 in the configuration, but 1"), "{}", node.tail());
+    cluster.at_mut(0).start();
 }
