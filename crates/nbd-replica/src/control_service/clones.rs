@@ -1,11 +1,14 @@
 //! Executes the calls that clone, roll back and flatten volumes at the shard's leader.
 
+use std::time::Duration;
+
 use nbd_model::command::{self, NewClone};
 use nbd_model::limits::{CHAIN_BRANCHES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 use nbd_model::{NameHolder, Outcome, Rejection, Rollback, VolumeId, VolumeInfo};
 use nbd_rpc::v1;
 use nbd_service::ByteSize;
 use nbd_store::ShardReader;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::info;
 
@@ -20,6 +23,11 @@ use crate::jobs::flatten::{Shortfall, check_room};
 
 /// Maximum number of flattens in the status of a shard.
 const FLATTENS_LISTED_MAX: usize = 100;
+
+/// How long a rollback waits for sessions to end. This leaves a second for the commit, before the
+/// control API repeats its call.
+const CLOSING_WAIT: Duration = Duration::from_millis(500);
+const CLOSING_POLL: Duration = Duration::from_millis(20);
 
 fn no_snapshot(volume: &VolumeInfo, name: &str) -> Status {
     Status::not_found(format!("volume {:?} has no snapshot {name:?}", volume.name))
@@ -159,6 +167,7 @@ impl ControlLeader<'_> {
         let is_retry = self.reader().volume(volume).and_then(|it| it.rollback_with(key)).is_some();
         let needs_idle = !force && !is_retry;
         if needs_idle {
+            self.wait_for_closing_sessions(volume).await;
             self.check_not_held(volume).await?;
             self.close_lost(volume).await?;
         }
@@ -187,6 +196,14 @@ impl ControlLeader<'_> {
                 Outcome::SnapshotExists(other) => existing.push(*other),
                 outcome => return self.rollback_reply(&rollback, outcome),
             }
+        }
+    }
+
+    /// A session ends a moment after its client, whose script may already ask for the rollback.
+    async fn wait_for_closing_sessions(&self, volume: VolumeId) {
+        let started_at = Instant::now();
+        while self.reader().sessions_of(volume) > 0 && started_at.elapsed() < CLOSING_WAIT {
+            sleep(CLOSING_POLL).await;
         }
     }
 

@@ -1,4 +1,6 @@
-//! Renames, and deleted volumes that are kept.
+//! Renames, rollbacks, and deleted volumes that are kept.
+
+use std::time::{Duration, Instant};
 
 use nbd_proto::NbdError;
 use nbd_testkit::{Cluster, name_in_shard, tools, wait_until};
@@ -171,4 +173,18 @@ mod long {
         assert_eq!(Vec::from_iter(kept), [&names[2], &names[0]]);
         assert_shows(&operator.run("events --kind volume_purged", 0), &["almost full"]);
     }
+}
+
+#[test]
+fn a_rollback_waits_a_moment_for_its_client_to_leave() {
+    let (cluster, operator) = start(&[]);
+    operator.run("volume create db --size 8MiB", 0);
+    operator.run("snapshot create db monday", 0);
+    let body = r#"{"snapshot":"monday"}"#;
+    let roll_back = || operator.0.send("POST", "/api/v1/volumes/db/rollback", &[], body).status;
+    let (client, started_at) = (cluster.node().connect("db").unwrap(), Instant::now());
+    assert_eq!(roll_back(), 409);
+    assert!(started_at.elapsed() >= Duration::from_millis(500));
+    client.disconnect().unwrap();
+    assert_eq!(roll_back(), 200);
 }
