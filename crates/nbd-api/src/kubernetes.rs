@@ -8,6 +8,9 @@ use crate::Labels;
 /// `ReadWriteMany` for raw devices.
 pub const MIGRATABLE: &str = "migratable";
 
+/// Marks the volumes and snapshots of the driver.
+pub const CREATED_BY_LABEL: &str = "cinderblock/created-by";
+
 pub const NAMESPACE_LABEL: &str = "kubernetes/namespace";
 
 /// The name of the claim. A copy of the volume does not inherit it.

@@ -7,6 +7,9 @@ use utoipa::ToSchema;
 
 use crate::{Fill, HealthStatus, Parent, RecentIo, SnapshotUse, Timestamp};
 
+/// Marks the volumes that the Docker plugin has created.
+pub const DOCKER_LABEL: &str = "docker/managed";
+
 /// Name-value pairs for finding volumes. A volume has at most 64 labels. A name has 1 to 63 bytes,
 /// and a value has up to 255.
 pub type Labels = BTreeMap<String, String>;

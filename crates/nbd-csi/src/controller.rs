@@ -25,7 +25,7 @@ use crate::v1::validate_volume_capabilities_response::Confirmed;
 use crate::{parameters, v1};
 
 /// Marks the driver's volumes and snapshots, with the value [`DRIVER`].
-const CREATED_BY: &str = "cinderblock/created-by";
+const CREATED_BY: &str = nbd_api::kubernetes::CREATED_BY_LABEL;
 const DRIVER: &str = "csi";
 
 /// A hash of the request that created the volume or group. It identifies a retry.

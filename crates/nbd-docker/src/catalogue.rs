@@ -23,7 +23,7 @@ use crate::name::Name;
 use crate::options::Options;
 
 /// The label of the volumes that Docker may delete.
-const MANAGED: (&str, &str) = ("docker/managed", "true");
+const MANAGED: (&str, &str) = (nbd_api::volume::DOCKER_LABEL, "true");
 
 /// The label that names the file system, because any machine may be the first to mount.
 const FILE_SYSTEM: &str = "docker/fs";

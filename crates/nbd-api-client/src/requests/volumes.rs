@@ -67,6 +67,11 @@ pub fn rename_volume(name: &str, body: &RenameVolume) -> Request<Volume> {
     Request::post(url(name).then("rename"), body)
 }
 
+/// Also renames a volume that Kubernetes, Docker or a mirror finds by its name.
+pub fn rename_volume_by_force(name: &str, body: &RenameVolume) -> Request<Volume> {
+    rename_volume(name, body).with("force", Some(true))
+}
+
 pub fn fence_volume(name: &str) -> Request<Fenced> {
     Request::post_empty(url(name).then("fence"))
 }

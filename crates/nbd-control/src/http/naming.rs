@@ -5,8 +5,13 @@ use std::collections::BTreeSet;
 
 use axum::Json;
 use axum::http::StatusCode;
+use nbd_api::kubernetes::CREATED_BY_LABEL;
 use nbd_api::time::from_millis;
-use nbd_api::{DELETED_LABEL, DeletedVolume, Page, RenameVolume, UndeleteVolume, Volume};
+use nbd_api::volume::DOCKER_LABEL;
+use nbd_api::{
+    DELETED_LABEL, DeletedVolume, LAST_MIRROR_LABEL, Page, RenameVolume, STANDBY_OF_LABEL,
+    UndeleteVolume, Volume,
+};
 use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
 use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1::{self, Event};
@@ -24,6 +29,14 @@ use crate::service::scope::Scope;
 use crate::service::state::Deadline;
 use crate::service::views::{id_text, usage, volume_view};
 use crate::service::volumes::find;
+
+/// The labels of the programs that find a volume by its name, and would lose it in a rename.
+const NAME_USERS: [(&str, &str); 4] = [
+    (CREATED_BY_LABEL, "Kubernetes"),
+    (DOCKER_LABEL, "Docker"),
+    (STANDBY_OF_LABEL, "a mirror"),
+    (LAST_MIRROR_LABEL, "a mirror"),
+];
 
 /// The position of a deleted volume in the list, and the content of a cursor.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -124,7 +137,11 @@ pub(super) async fn delete_found(
 /// volume or a snapshot has clients. After a 503, look up both names. Needs format level 6.
 #[utoipa::path(
     post, path = "/volumes/{name}/rename", tag = "volumes", operation_id = "renameVolume",
-    params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
+    params(
+        ("name" = String, Path, description = "The volume's name, percent-encoded."),
+        ("force" = Option<bool>, Query, description =
+            "Rename even a volume that Kubernetes, Docker or a mirror finds by its name."),
+    ),
     request_body(content = RenameVolume, description = "The new name."),
     responses((status = 200, description = "The renamed volume.", body = Volume))
 )]
@@ -134,12 +151,20 @@ pub(super) async fn rename(
     params: Params,
     Body(mut fields): Body,
 ) -> Result<Json<Volume>, ErrorResponse> {
-    params.none()?;
+    params.only(&["force"], &[])?;
+    let force = params.flag("force")?;
     let new = fields.volume_name();
     fields.finish()?;
     api.check_new_name(&new)?;
     let deadline = api.deadline();
     let (shard, volume) = named(&api, &old, deadline).await?;
+    let user = NAME_USERS.iter().find(|(label, _)| volume.labels.contains_key(*label));
+    if let Some((label, user)) = user.filter(|_| !force && new != old) {
+        return Err(ErrorResponse::conflict(format!(
+            "the label {label} shows that {user} finds this volume by its name: \
+             `nbdctl volume rename --force` renames it anyway"
+        )));
+    }
     let renamed = give_name(&api, shard, &volume, &new, deadline).await?;
     if new != old {
         for (name, how, other) in [(&old, "to", &new), (&new, "from", &old)] {

@@ -18,6 +18,9 @@ pub(super) enum Command {
         old: String,
         /// Its new name.
         new: String,
+        /// Rename even a volume of Kubernetes, Docker or a mirror, which then no longer finds it.
+        #[arg(long)]
+        force: bool,
     },
     /// Bring a deleted volume back, with its snapshots.
     #[command(after_help = UNDELETE_HELP)]
@@ -55,7 +58,7 @@ Example:
 
 No data is copied. The volume keeps its snapshots, clones, settings and access rules. Its backups
 in a repository continue, and stay incremental. Kubernetes, Docker and mirrors find a volume by its
-name, so do not rename theirs.";
+name, so theirs need --force.";
 
 const UNDELETE_HELP: &str = "\
 Examples:
@@ -97,9 +100,10 @@ impl Deleted {
 
 pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), Failure> {
     match command {
-        Command::Rename { old, new } => {
-            let response =
-                context.client.send(&requests::rename_volume(&old, &RenameVolume { name: new }))?;
+        Command::Rename { old, new, force } => {
+            let rename =
+                if force { requests::rename_volume_by_force } else { requests::rename_volume };
+            let response = context.client.send(&rename(&old, &RenameVolume { name: new }))?;
             let old = human::name(&old);
             let text =
                 |_: &Output, it: &Volume| format!("{old} is now {}\n", human::name(&it.name));

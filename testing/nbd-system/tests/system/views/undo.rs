@@ -188,3 +188,19 @@ fn a_rollback_waits_a_moment_for_its_client_to_leave() {
     client.disconnect().unwrap();
     assert_eq!(roll_back(), 200);
 }
+
+#[test]
+fn a_volume_that_a_program_finds_by_its_name_is_renamed_only_by_force() {
+    let (_cluster, operator) = start(&[]);
+    for (name, label, user) in [
+        ("a", "cinderblock/created-by=csi", "Kubernetes"),
+        ("b", "docker/managed=true", "Docker"),
+        ("c", "cinderblock/last-mirror=2020-01-01T00:00:00Z", "a mirror"),
+        ("d", "cinderblock/standby-of=source/0", "a mirror"),
+    ] {
+        operator.run(&format!("volume create {name} --size 8MiB --label {label}"), 0);
+        let rename = format!("volume rename {name} {name}2");
+        assert_shows(&operator.run(&rename, 3), &[user, "--force"]);
+        operator.run(&format!("{rename} --force"), 0);
+    }
+}
