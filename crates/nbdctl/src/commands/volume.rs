@@ -34,15 +34,16 @@ use std::str::FromStr;
 
 use clap::{Subcommand, ValueEnum};
 use nbd_api::{
-    CopyKind, Fenced, FillKind, HealthStatus, ListedVolume, ResizeVolume, SnapshotUse, TraceVolume,
-    Traced, UpdateVolume, Volume, VolumeDetails,
+    CopyKind, Fenced, FillKind, HealthStatus, ListedVolume, ResizeVolume, Snapshot, SnapshotUse,
+    TraceVolume, Traced, UpdateVolume, Volume, VolumeDetails,
 };
 use nbd_model::WriterId;
+use nbd_model::snapshot::KEEP_LABEL;
 use nbd_service::{ByteSize, stderr};
 
 pub(crate) use self::clones::RollbackArgs;
 pub(crate) use self::create::CloneArgs;
-use crate::api::{ApiFlags, List, Request, requests, with_labels};
+use crate::api::{ApiFlags, Client, List, ListScope, Request, requests, with_labels};
 use crate::commands::shard;
 use crate::data_dir::DataDirFlags;
 use crate::failure::{CONFLICT, Failure};
@@ -268,8 +269,9 @@ Examples:
 
 Without --force, a volume with attached clients is not deleted, and the exit code is 3. A device
 that writes also counts as attached without a connection, until the writer timeout ends. A read-only
-device does not. A volume with snapshots needs --with-snapshots. The space of a deleted volume
-becomes free soon after, unless `nbdctl cluster set --keep-deleted` keeps the volume.";
+device does not. A volume with snapshots needs --with-snapshots, unless they are only the bases of
+backups. The space of a deleted volume becomes free soon after, unless
+`nbdctl cluster set --keep-deleted` keeps the volume.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Sort {
@@ -371,7 +373,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Trace { name, requests } => trace(context, &name, requests),
         Command::Rm { names, force, with_snapshots, when_unused, yes } => {
             confirm_removal(&names, with_snapshots, yes)?;
-            remove(context, &names, |name| {
+            remove(context, &names, with_snapshots, |name| {
                 let request = requests::delete_volume(name).force(force);
                 request.with_snapshots(with_snapshots).when_unused(when_unused)
             })
@@ -588,10 +590,27 @@ fn confirm_removal(names: &[String], with_snapshots: bool, yes: bool) -> Result<
 fn remove(
     mut context: CommandContext,
     names: &[String],
+    with_snapshots: bool,
     request: impl Fn(&str) -> Request<requests::Deleted>,
 ) -> Result<(), Failure> {
     Failure::for_each_name(names, |name| {
-        context.client.send(&request(name))?;
+        let client = &context.client;
+        if let Err(refusal) = client.send(&request(name)) {
+            if with_snapshots || refusal.code() != CONFLICT || !has_only_bases(client, name) {
+                return Err(refusal);
+            }
+            client.send(&request(name).with_snapshots(true))?;
+        }
         context.out.print_message(&format!("{} deleted", human::name(name)))
+    })
+}
+
+/// Whether the volume has snapshots, and each is only the base of its next backup.
+fn has_only_bases(client: &Client, name: &str) -> bool {
+    let is_base = |Snapshot { labels, .. }: &Snapshot| {
+        CopyKind::of_base(labels) == Some(CopyKind::Backup) && !labels.contains_key(KEEP_LABEL)
+    };
+    client.collect(&requests::snapshots(Some(name)), ListScope::All).is_ok_and(|page| {
+        page.missing_shards.is_empty() && !page.items.is_empty() && page.items.iter().all(is_base)
     })
 }

@@ -181,3 +181,19 @@ fn the_backup_of_a_job_opens_with_the_key_of_its_volume() {
     shell.run("repo export repo db alone --key-file key");
     assert!(luks::opens(&fs::read(shell.path("alone")).unwrap(), "volume key"));
 }
+
+#[test]
+fn the_base_of_a_backup_goes_with_its_volume() {
+    let (_site, shell) = Site::start();
+    shell.run("repo init repo --key-file key");
+    for name in ["db", "kept", "own"] {
+        shell.run(&format!("volume create {name} --size 1MiB"));
+    }
+    shell.run("backup repo");
+    shell.run("snapshot create own monday");
+    shell.run(&format!("snapshot keep {}", shell.column("snapshot list kept", "export")[0]));
+    shell.wait("session list", |it| it.as_array().is_some_and(Vec::is_empty));
+    shell.prints("volume rm db kept own", 3, "--with-snapshots");
+    assert_eq!(shell.column("volume list", "name"), ["kept", "own"]);
+    assert_eq!(shell.column("snapshot list", "volume"), ["kept", "own", "own"]);
+}
