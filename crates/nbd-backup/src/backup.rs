@@ -50,6 +50,8 @@ pub struct BackupOptions {
     pub checkpoint_interval: Duration,
     /// Uploads one pack at a time, which saves 32 MiB.
     pub saves_memory: bool,
+    /// Records that a job of the cluster makes the backup.
+    pub by_job: bool,
 }
 
 /// The outcome of a complete backup.
@@ -121,6 +123,7 @@ impl BackupOptions {
             full: false,
             checkpoint_interval: CHECKPOINT_INTERVAL,
             saves_memory: false,
+            by_job: false,
         }
     }
 

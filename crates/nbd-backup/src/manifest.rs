@@ -40,6 +40,9 @@ pub struct Backup {
     /// Whether a user has chosen the snapshot, which then does not belong to the repository.
     #[serde(default)]
     pub chosen: bool,
+    /// Whether a job of the cluster has made the backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) by_job: bool,
     /// Where the next backup continues to read back packs.
     #[serde(default)]
     pub(crate) read_back: u32,

@@ -35,6 +35,9 @@ pub struct PruneOptions {
     pub keep_deleted: Option<Duration>,
     /// The rules of others who back up the volume. What one of them keeps, stays.
     pub also_keep: Vec<Self>,
+    /// If set, the rules see only the backups of jobs, or only the others. A job and a timer do not
+    /// know each other's rules.
+    pub by_job: Option<bool>,
     /// No rule deletes these backups.
     pub spare: Vec<Id>,
     /// Deletes these backups, even the newest or a damaged one.
@@ -204,7 +207,7 @@ impl Prune<'_> {
                 }
             }
         }
-        expired.extend(kept.iter().filter(|it| has_ended(it)).map(|it| it.id));
+        expired.extend(kept.iter().filter(|it| has_ended(it) && options.sees(it)).map(|it| it.id));
         expired.retain(|id| !marked.contains(id) && !options.spare.contains(id));
         let is_read = |it: &&Backup| leased.contains(it.id) && expired.remove(&it.id);
         self.report.leased = kept.iter().filter(is_read).cloned().collect();

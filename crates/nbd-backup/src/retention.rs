@@ -66,6 +66,10 @@ impl PruneOptions {
         self.keep.is_some_and(|it| !it.is_none()) || self.keep_last > 0 || self.keep_yearly > 0
     }
 
+    pub(crate) fn sees(&self, backup: &Backup) -> bool {
+        self.by_job.is_none_or(|by_job| by_job == backup.by_job)
+    }
+
     /// `None` if someone keeps the backups of deleted volumes forever.
     pub(crate) fn longest_keep_deleted(&self) -> Option<Duration> {
         let mut others = self.also_keep.iter();
@@ -82,7 +86,7 @@ impl PruneOptions {
         counts: impl Fn(&Backup) -> bool,
     ) -> BTreeSet<Id> {
         let mut volumes = BTreeMap::<_, Vec<_>>::new();
-        for backup in directory.iter().filter(|it| counts(it)) {
+        for backup in directory.iter().filter(|it| self.sees(it) && counts(it)) {
             let volume = (&backup.snapshot.cluster, backup.is_of_predecessor(directory));
             volumes.entry(volume).or_default().push(backup);
         }

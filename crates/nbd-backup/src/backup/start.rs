@@ -152,6 +152,7 @@ impl Survey {
             identity: options.home.as_ref().map(|home| home.identity.clone()),
             chosen: options.snapshot.is_some(),
             group: None,
+            by_job: options.by_job,
             read_back: share.end(),
             snapshot,
             settings: options.settings.clone(),

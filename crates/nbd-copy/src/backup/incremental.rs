@@ -228,7 +228,8 @@ impl Run<'_> {
             let reported = self.reports.iter().map(|it| &it.backup);
             let spare = reported.filter(|it| it.volume == *name).map(|it| it.id).collect();
             let also_keep = shared.also_keep(&volume.labels);
-            let options = PruneOptions { spare, also_keep, ..keep.clone() };
+            let by_job = Some(shared.job.is_some());
+            let options = PruneOptions { spare, also_keep, by_job, ..keep.clone() };
             let state = self.state_directory();
             let pruned = prune(repository, directory, name, &options, state, progress).await;
             if let Err(failure) = pruned {
@@ -287,6 +288,7 @@ impl Run<'_> {
             snapshot,
             read_back: true,
             saves_memory: shared.job.is_some(),
+            by_job: shared.job.is_some(),
             full: cluster.options.restart,
             ..BackupOptions::new(&volume.name, settings)
         };
@@ -363,7 +365,8 @@ impl Run<'_> {
             failure.note("the backups are complete; only the record of deleted volumes has failed")
         })?;
         let Some(time) = shared.keep.and_then(|keep| keep.keep_deleted) else { return Ok(()) };
-        let mut options = PruneOptions { keep_deleted: Some(time), ..PruneOptions::default() };
+        let (keep_deleted, by_job) = (Some(time), Some(shared.job.is_some()));
+        let mut options = PruneOptions { keep_deleted, by_job, ..PruneOptions::default() };
         for (directory, name, settings) in deleted {
             // Another job, with another time, may be in charge of the other volumes.
             let labels = &self.selection.labels;

@@ -197,3 +197,18 @@ fn the_base_of_a_backup_goes_with_its_volume() {
     assert_eq!(shell.column("volume list", "name"), ["kept", "own"]);
     assert_eq!(shell.column("snapshot list", "volume"), ["kept", "own", "own"]);
 }
+
+#[test]
+fn a_job_and_a_timer_each_prune_only_their_own_backups() {
+    let (_site, shell) = Site::start();
+    shell.add_repository("repo");
+    shell.run("volume create db --size 1MiB");
+    shell.run("job add nightly --repo offsite --every 7d --keep last:1");
+    let left_after = |line: &str| {
+        shell.run(line);
+        shell.column("repo list repo", "id").len()
+    };
+    let (timer, job) = ("backup repo --keep last:2", "job run nightly --wait");
+    assert_eq!([timer, timer, job, job, timer, timer].map(left_after), [1, 2, 3, 3, 3, 3]);
+    assert_eq!(left_after("repo prune repo --keep last:1"), 1);
+}
