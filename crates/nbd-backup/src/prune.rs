@@ -234,7 +234,7 @@ impl Prune<'_> {
         let now = now.checked_add(STORE_CLOCK_STEP).unwrap_or(now);
         let mut deletions = Deletions::new(self.repository);
         for (cluster, backup) in newest {
-            let end = deletions.since(backup).await?.and_then(|it| it.checked_add(time).ok());
+            let end = deletions.final_since(backup).await?.and_then(|it| it.checked_add(time).ok());
             if end.is_some_and(|end| end <= now) {
                 ended.insert(cluster.clone());
             }

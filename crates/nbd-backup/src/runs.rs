@@ -21,6 +21,7 @@ pub struct Census<'a> {
     repository: &'a Repository,
     cluster: &'a str,
     last_manifests: BTreeMap<VolumeId, Backup>,
+    kept: Vec<LiveVolume>,
 }
 
 /// Tells which backups are of deleted volumes. It reads the record of each cluster once.
@@ -42,6 +43,9 @@ struct Deletion {
     sequence: u64,
     /// When a run first missed the volume.
     since: Timestamp,
+    /// The cluster still kept the deleted volume, so it may have been undeleted since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    may_return: bool,
 }
 
 impl Repository {
@@ -52,7 +56,7 @@ impl Repository {
     /// The store fails.
     pub async fn census<'a>(&'a self, cluster: &'a str) -> Result<Census<'a>> {
         let last_manifests = self.last_manifests(cluster).await?;
-        Ok(Census { repository: self, cluster, last_manifests })
+        Ok(Census { repository: self, cluster, last_manifests, kept: Vec::new() })
     }
 
     /// The paths of a cluster's records, oldest first, and what the last one says.
@@ -78,13 +82,18 @@ impl Repository {
 }
 
 impl Census<'_> {
+    /// Names deleted volumes that the cluster can undelete. Their backups do not expire.
+    pub fn add_kept(&mut self, volumes: Vec<LiveVolume>) {
+        self.kept.extend(volumes);
+    }
+
     /// Records the volumes that are not among `all`. Writes nothing if that is known already.
     /// Returns their directories, and the names and settings of their last manifests.
     ///
     /// # Errors
     /// The store fails.
     pub async fn record(self, all: &[LiveVolume]) -> Result<Vec<(VolumeId, String, Settings)>> {
-        let Self { repository, cluster, last_manifests } = self;
+        let Self { repository, cluster, last_manifests, kept } = self;
         let (paths, previous) = repository.records(cluster).await?;
         // A restore can move a volume from its own directory into an older one.
         let mut latest = BTreeMap::new();
@@ -106,7 +115,8 @@ impl Census<'_> {
                 // This machine's clock may be behind, but the volume existed at its last snapshot.
                 let now = Timestamp::now().max(last.snapshot.created);
                 let since = known.map_or(now, |known| known.since);
-                deleted.insert(*id, Deletion { sequence: last.sequence, since });
+                let may_return = kept.iter().any(|volume| volume.may_have_made(last));
+                deleted.insert(*id, Deletion { sequence: last.sequence, since, may_return });
             }
         }
         let gone = last_manifests.into_iter().filter(|(id, _)| deleted.contains_key(id));
@@ -140,11 +150,20 @@ impl<'a> Deletions<'a> {
     /// # Errors
     /// The store fails.
     pub async fn since(&mut self, newest: &Backup) -> Result<Option<Timestamp>> {
+        Ok(self.find(newest).await?.map(|it| it.since))
+    }
+
+    /// Like [`Self::since`], but only if a run has seen that no undelete is possible any more.
+    pub(crate) async fn final_since(&mut self, newest: &Backup) -> Result<Option<Timestamp>> {
+        Ok(self.find(newest).await?.filter(|it| !it.may_return).map(|it| it.since))
+    }
+
+    async fn find(&mut self, newest: &Backup) -> Result<Option<Deletion>> {
         let cluster = &newest.snapshot.cluster;
         if !self.records.contains_key(cluster) {
             self.records.insert(cluster.clone(), self.repository.records(cluster).await?.1);
         }
         let deletion = self.records[cluster].deleted.get(&self.repository.directory_of(newest));
-        Ok(deletion.filter(|it| it.sequence >= newest.sequence).map(|it| it.since))
+        Ok(deletion.filter(|it| it.sequence >= newest.sequence).copied())
     }
 }

@@ -20,7 +20,7 @@ use crate::backup_image::BackupImage;
 use crate::endpoint::Endpoint;
 use crate::engine::lock;
 use crate::failure::Failure;
-use crate::failure::FailureKind::{NotAllowed, Other, Unavailable};
+use crate::failure::FailureKind::{NotAllowed, NotFound, Other, Unavailable};
 use crate::human;
 use crate::managed::ManagedCluster;
 use crate::repository::{as_successor, follow, prune};
@@ -348,6 +348,17 @@ impl Run<'_> {
         Ok(page.missing_shards.is_empty().then(|| all.collect()))
     }
 
+    /// The volumes that can be undeleted, unless a shard does not answer.
+    async fn list_kept(&self) -> Result<Option<Vec<LiveVolume>>, Failure> {
+        let page = match self.cluster.collect(requests::deleted_volumes()).await {
+            // An earlier release keeps none.
+            Err(failure) if failure.kind() == NotFound => return Ok(Some(Vec::new())),
+            page => page?,
+        };
+        let kept = page.items.iter().map(|it| live(&it.volume, self.repository.id()));
+        Ok(page.missing_shards.is_empty().then(|| kept.collect()))
+    }
+
     /// Records which volumes are gone, and lets their backups expire on request.
     pub(super) async fn record_deletions(&mut self) -> Result<(), Failure> {
         let shared = self.shared;
@@ -357,8 +368,12 @@ impl Run<'_> {
         }
         let (repository, progress) = (self.repository, &self.cluster.progress);
         let recorded = async {
-            let census = repository.census(&shared.cluster_id).await?;
+            let mut census = repository.census(&shared.cluster_id).await?;
+            // A volume that is deleted or undeleted meanwhile must be in one of the lists.
+            let Some(before) = self.list_kept().await? else { return Ok(Vec::new()) };
             let Some(all) = self.list_all().await? else { return Ok(Vec::new()) };
+            let Some(after) = self.list_kept().await? else { return Ok(Vec::new()) };
+            census.add_kept([before, after].concat());
             Ok::<_, Failure>(census.record(&all).await?)
         };
         let deleted = recorded.await.map_err(|failure| {

@@ -212,3 +212,24 @@ fn a_job_and_a_timer_each_prune_only_their_own_backups() {
     assert_eq!([timer, timer, job, job, timer, timer].map(left_after), [1, 2, 3, 3, 3, 3]);
     assert_eq!(left_after("repo prune repo --keep last:1"), 1);
 }
+
+#[test]
+fn backups_outlast_a_deletion_that_can_be_undone() {
+    let (_site, shell) = Site::start();
+    for line in [
+        "cluster set --keep-deleted 24h",
+        "repo init repo --key-file key",
+        "volume create db --size 1MiB",
+        "backup repo",
+        "volume rm db --force",
+        "backup repo --keep-deleted 0s",
+        "volume undelete db",
+        "repo prune repo --keep-deleted 0s",
+    ] {
+        shell.run(line);
+    }
+    assert_eq!(shell.column("repo list repo", "volume"), ["db"]);
+    shell.run("volume rm db");
+    shell.run("volume purge db");
+    shell.prints("backup repo --keep-deleted 0s", 0, "db: deleted the backup");
+}
