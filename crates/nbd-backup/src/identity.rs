@@ -264,6 +264,20 @@ impl Backup {
 }
 
 impl Listing {
+    /// The backups of the first release that may be the last ones of earlier volumes. A namesake
+    /// began with a full backup. Only a backup with an identity tells the volumes apart.
+    #[must_use]
+    pub fn possible_predecessors(&self) -> Vec<&Backup> {
+        let mut clusters = BTreeMap::<&str, Vec<&Backup>>::new();
+        for backup in &self.backups {
+            clusters.entry(backup.snapshot.cluster.as_str()).or_default().push(backup);
+        }
+        clusters.retain(|_, backups| backups.iter().all(|it| it.identity.is_none()));
+        let is_full = |backup: &Backup| backup.added_bytes >= backup.stored_bytes;
+        let pairs = clusters.values().flat_map(|backups| backups.windows(2));
+        pairs.filter(|pair| is_full(pair[1])).map(|pair| pair[0]).collect()
+    }
+
     /// The newest backup of another volume than that of `backup`, in a directory that the first
     /// release has mixed.
     #[must_use]

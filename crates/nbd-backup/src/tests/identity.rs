@@ -140,3 +140,18 @@ async fn the_clock_of_a_client_does_not_end_a_deleted_volume() {
         assert_eq!(world.prune_with(options.clone()).await.unwrap().kept, 0);
     }
 }
+
+#[tokio::test]
+async fn the_last_backup_of_a_namesake_is_found_before_any_backup_has_an_identity() {
+    let old = first_release().await;
+    let (repository, last) = (old.open().await, old.backups().await[2].id);
+    let mut new = old.with_new_volume(4096);
+    new.volume.write(0, b"other");
+    for _ in 0..2 {
+        new.backup().await.unwrap();
+    }
+    let listing = repository.list(old.id).await.unwrap();
+    assert!(listing.possible_predecessors().iter().map(|it| it.id).eq([last]));
+    new.backup_as(&live("db", 2), &[]).await.unwrap();
+    assert!(repository.list(old.id).await.unwrap().possible_predecessors().is_empty());
+}

@@ -87,10 +87,21 @@ impl PruneArgs {
         progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
         let (repository, volumes) = self.selection.open_with(false).await?;
-        let options = PruneOptions { dry_run: self.dry_run, ..self.keep.get().unwrap_or_default() };
+        let mut options =
+            PruneOptions { dry_run: self.dry_run, ..self.keep.get().unwrap_or_default() };
         let state = state_directory().ok();
         let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
-        for ListedVolume { id, name, .. } in &volumes {
+        for ListedVolume { id, name, listing, .. } in &volumes {
+            if options.has_rules() {
+                options.spare = listing.possible_predecessors().iter().map(|it| it.id).collect();
+            }
+            for backup in &options.spare {
+                progress.info(&format!(
+                    "{}: backup {backup} may be the last of an earlier volume with this name; \
+                     it stays until the next backup, or `nbdctl repo forget`",
+                    human::name(name)
+                ));
+            }
             match repository::prune(&repository, *id, name, &options, state.as_deref(), progress)
                 .await
             {
