@@ -1,8 +1,8 @@
 //! `nbdctl repo init`.
 
 use std::fs::DirEntry;
-use std::io;
 use std::path::{self, Path};
+use std::{env, io};
 
 use anyhow::Context as _;
 use nbd_backup::store::{Location, refuse_remote};
@@ -82,6 +82,13 @@ fn is_of_file_server(dir: &Path, name: &str) -> bool {
 fn check_directory(dir: &Path, key_path: &Path) -> Result<(), Failure> {
     let about = || format!("list {}", dir.display());
     let resolved = dir.canonicalize().with_context(about)?;
+    // The image sets this variable in each container.
+    let data = env::var_os("NBD_DATA_DIR").and_then(|it| Path::new(&it).canonicalize().ok());
+    if let Some(data) = data.filter(|data| resolved.starts_with(data)) {
+        let message = format!("backups in {} would be deleted with the cluster", data.display());
+        return Err(Failure::usage(message)
+            .hint("use a directory outside NBD_DATA_DIR; in a container, mount one at /backups"));
+    }
     if directory_of(key_path).canonicalize().is_ok_and(|it| it.starts_with(resolved)) {
         return Err(Failure::usage("a key within the repository would protect nothing")
             .hint("give --key-file a path outside the repository"));

@@ -233,3 +233,12 @@ fn backups_outlast_a_deletion_that_can_be_undone() {
     shell.run("volume purge db");
     shell.prints("backup repo --keep-deleted 0s", 0, "db: deleted the backup");
 }
+
+#[test]
+fn no_repository_is_created_in_the_data_directory() {
+    let shell = Shell::new().with("NBD_DATA_DIR", "data");
+    fs::create_dir(shell.path("data")).unwrap();
+    shell.prints("repo init data/repo --key-file key", 64, "deleted with the cluster");
+    assert!(!shell.path("key").exists() && !shell.path("data/repo/repository.json").exists());
+    shell.run("repo init backups --key-file data/key");
+}
