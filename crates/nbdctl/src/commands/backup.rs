@@ -2,16 +2,17 @@
 
 use std::path::PathBuf;
 
+use nbd_backup::store::Location;
 use nbd_backup::{Backup, BackupReport};
 use nbd_copy::backup::{self, SavedVolume, Selection};
 use nbd_copy::{Outcome, RateLimit};
 use serde_json::{Value, json};
 
-use crate::api::ApiFlags;
+use crate::api::{ApiFlags, Settings, is_enrolled};
 use crate::copying::{
     self, CopyFlags, KeepFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, print_json,
 };
-use crate::failure::Failure;
+use crate::failure::{Failure, NOT_FOUND};
 use crate::labels::Label;
 use crate::{human, output};
 
@@ -31,7 +32,7 @@ A repository from `nbdctl repo init` gets the changes since its last backup, com
 encrypted. The snapshot stays as the base of the next backup. `nbdctl repo --help` has the settings
 for S3 and the exit codes.
 
-Without a key, a new or empty directory gets one sparse raw image for each volume. That backup is
+With --images, a new or empty directory gets one sparse raw image for each volume. That backup is
 complete once DIR/manifest.json exists. If no snapshot is possible, nbdctl copies the live volume,
 and warns if it has clients.
 
@@ -40,7 +41,7 @@ Examples:
   nbdctl backup /mnt/repo db --key-file prod.key --limit-rate 50MiB
   nbdctl backup s3://bucket/prod --label app=shop --together
   nbdctl backup s3://bucket/prod db@monday       # an existing snapshot
-  nbdctl backup /mnt/backups/monday              # raw images")]
+  nbdctl backup /mnt/backups/monday --images     # raw images")]
 pub(crate) struct Args {
     /// A repository, or a new or empty directory whose parent exists.
     #[arg(value_name = "REPO|DIR")]
@@ -61,6 +62,11 @@ pub(crate) struct Args {
     #[command(flatten)]
     keep: KeepFlags,
 
+    /// Write unencrypted raw images into a directory. This is the default if there is no key,
+    /// except on a machine from `nbdctl init` or `join`.
+    #[arg(long, conflicts_with_all = ["together", "full", "keep", "keep_deleted"])]
+    images: bool,
+
     /// Read and store all data again, instead of the changes.
     #[arg(long)]
     full: bool,
@@ -77,6 +83,34 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// Whether the target gets images. A mistyped path of a repository looks like such a target.
+    fn wants_images(&self, api_flags: &ApiFlags) -> Result<bool, Failure> {
+        let (target, dir) = (&self.target, self.target.display());
+        if self.images {
+            let is_directory = matches!(Location::from_path(target)?, Location::Directory(_));
+            if !is_directory {
+                return Err(Failure::usage("--images needs a directory"));
+            }
+            return Ok(true);
+        }
+        if self.keep.get().is_some() || self.full || self.repository.means_repository(target)? {
+            return Ok(false);
+        }
+        if self.together {
+            return Err(Failure::usage("--together needs a repository")
+                .hint("create one with `nbdctl repo init`, and give its key to --key-file"));
+        }
+        let hint = "check the path, or add --images for unencrypted images";
+        // Only the scripts of older setups rely on this default.
+        if Settings::load(api_flags)?.tls.as_deref().is_some_and(is_enrolled) {
+            let message = format!("there is no repository at {dir}");
+            return Err(Failure::new(NOT_FOUND, message).hint(hint));
+        }
+        let question = format!("{dir} is no repository. Write unencrypted images there?");
+        output::terminal::confirm(&question, false).map_err(|failure| failure.hint(hint))?;
+        Ok(true)
+    }
+
     /// Asks at a terminal before a word that was meant as a subcommand becomes a directory.
     fn confirm_directory(&self) -> Result<(), Failure> {
         let dir = self.target.to_string_lossy();
@@ -90,8 +124,9 @@ impl Args {
 
 pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     args.confirm_directory()?;
+    let wants_images = args.wants_images(api_flags)?;
     args.common.restart |= args.full;
-    let Args { target, names, labels, together, keep, full, limit_rate, repository, common } = args;
+    let Args { target, names, labels, together, keep, limit_rate, repository, common, .. } = args;
     let keep = keep.get();
     let progress = &ProgressDisplay::new(common.quiet);
     let cluster = &common.cluster(api_flags, limit_rate, progress)?;
@@ -105,11 +140,7 @@ pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         false => RESUME_MESSAGE,
     };
     copying::run(progress, interrupted, async {
-        if !(keep.is_some() || full || repository.means_repository(&target)?) {
-            if together {
-                return Err(Failure::usage("--together needs a repository")
-                    .hint("create one with `nbdctl repo init`, and give its key to --key-file"));
-            }
+        if wants_images {
             let saved = backup::to_directory(selection, &target, cluster).await?;
             return print_json(api_flags, progress, &saved.iter().map(image_entry).collect());
         }

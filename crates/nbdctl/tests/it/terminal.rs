@@ -206,6 +206,19 @@ fn a_backup_asks_before_it_takes_a_subcommand_for_its_directory() {
 }
 
 #[test]
+fn a_backup_asks_before_it_writes_unencrypted_images() {
+    require_tools!["tmux"];
+    let fake = FakeApi::start();
+    let terminal = Terminal::start(&fake, 120, 24);
+    terminal.keys("cd; ");
+    terminal.nbdctl(&format!("backup typo --nbd=127.0.0.1:{}", nbd_testkit::free_port()));
+    terminal.wait("Write unencrypted images there? [y/N]");
+    terminal.key("Enter");
+    terminal.wait("add --images");
+    assert!(!terminal.directory.path().join("typo").exists());
+}
+
+#[test]
 fn deleting_asks_first() {
     require_tools!["tmux"];
     let fake = FakeApi::start();

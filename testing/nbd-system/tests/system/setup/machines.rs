@@ -60,6 +60,19 @@ fn a_machine_without_its_disk_waits_and_forms_no_cluster() {
     assert!(!a.output().contains("cb1-"), "a mere start invites nobody");
 }
 
+#[test]
+fn a_machine_writes_unencrypted_images_only_on_request() {
+    let root = tempfile::tempdir().unwrap();
+    let a = Machine::init(root.path(), "a");
+    a.run(&["volume", "create", "vol1", "--size=1MiB"]);
+    let target = root.path().join("typo");
+    let mut backup = a.nbdctl(&["backup", target.to_str().unwrap()]);
+    assert!(exits(&mut backup, 2).1.contains("--images"));
+    assert!(!target.exists());
+    exits(backup.arg("--images"), 0);
+    assert!(target.join("manifest.json").exists());
+}
+
 mod long {
     use super::*;
 
