@@ -63,6 +63,8 @@ pub(super) fn write_services(
         ("NBD_CLUSTER", progress.cluster.clone()),
         ("NBD_CLUSTER_ID", progress.cluster_id.clone().context("the cluster has no ID")?),
         ("NBD_MACHINE", machine.name.clone()),
+        // The page /sessions is open, although all clients need a certificate.
+        ("NBD_HIDE_VOLUME_NAMES", "true".to_owned()),
     ];
     let all =
         [(machine.name.as_str(), node), ("lb", balancer), ("control", control), ("join", join)];

@@ -47,6 +47,17 @@ fn one_machine_restarts_only_with_force_and_keeps_its_settings() {
     assert_eq!(balancer(&a).connect("new").unwrap().size(), 8 << 20);
 }
 
+#[test]
+fn the_open_page_of_a_machine_names_no_volume() {
+    let root = tempfile::tempdir().unwrap();
+    let a = Machine::init(root.path(), "a");
+    a.run(&["volume", "create", "payroll", "--size=1MiB"]);
+    let mut client = balancer(&a).connect("payroll").unwrap();
+    client.read(0, 512).unwrap();
+    let page = nbd_testkit::http::get(("127.0.0.1", a.other_ports[0]), "/sessions").unwrap();
+    assert!(page.json()["total"] == 1 && !page.body.contains("payroll"), "{}", page.body);
+}
+
 mod long {
     use std::thread;
 

@@ -70,7 +70,8 @@ pub(crate) struct Machine {
     pub(crate) nbd: u16,
     /// The port of the control API.
     pub(crate) api: u16,
-    other_ports: [u16; 4],
+    /// HTTP of the load balancer, and then NBD, gRPC and HTTP of the node.
+    pub(crate) other_ports: [u16; 4],
     /// The arguments of the last start.
     arguments: Vec<String>,
     process: Option<(Child, GroupGuard)>,
