@@ -16,7 +16,7 @@ mod writer;
 
 use futures_util::future::BoxFuture;
 
-pub use self::pair::{Mirror, RoundError};
+pub use self::pair::{Mirror, Overwrite, RoundError};
 pub use self::round::Report;
 
 impl Mirror<'_> {

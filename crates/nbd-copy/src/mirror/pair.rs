@@ -16,9 +16,6 @@ use crate::managed::ManagedCluster;
 use crate::{clone, restore};
 use crate::{fill, human, standby, writer};
 
-pub(super) const OVERWRITE_HINT: &str =
-    "--overwrite keeps its content in a snapshot, and then replaces it";
-
 /// A volume and the two clusters of its mirror.
 #[derive(Debug)]
 pub struct Mirror<'a> {
@@ -27,8 +24,30 @@ pub struct Mirror<'a> {
     pub to: ManagedCluster,
     /// Whether a volume that is no standby may be replaced. The first opened round clears this.
     pub may_overwrite: &'a AtomicBool,
+    /// Limits `may_overwrite`.
+    pub overwrite: Overwrite<'a>,
     /// Replaces the usual hints if the standby's cluster fails. They are about another cluster.
     pub standby_hint: String,
+}
+
+/// Which volume a mirror may replace. A service repeats its flags after a promotion.
+#[derive(Debug, Clone, Copy)]
+pub enum Overwrite<'a> {
+    Any,
+    /// Any volume that cannot be a promoted standby.
+    NeverPromoted,
+    /// Only the volume with this branch. Each promotion changes the branch.
+    Branch(&'a str),
+}
+
+impl Overwrite<'_> {
+    fn covers(self, volume: &Volume) -> bool {
+        match self {
+            Self::Any => true,
+            Self::NeverPromoted => volume.branch.is_none() || standby::source_of(volume).is_some(),
+            Self::Branch(branch) => branch == standby::branch(volume),
+        }
+    }
 }
 
 /// The two volumes of a round.
@@ -106,13 +125,16 @@ impl Mirror<'_> {
         volume: &Volume,
         identity: Option<&str>,
     ) -> Result<(), RoundError> {
+        if !self.overwrite.covers(volume) {
+            self.may_overwrite.store(false, Ordering::Relaxed);
+        }
         let what = match standby::source_of(volume) {
             _ if self.may_overwrite() => return Ok(()),
             None => "is no standby: it was promoted, or never was one",
             Some(source) if identity.is_none_or(|it| it == source) => return Ok(()),
             Some(_) => "is the standby of another volume: the source may have been recreated",
         };
-        Err(RoundError::Refused(self.conflict(what).hint(OVERWRITE_HINT)))
+        Err(RoundError::Refused(self.conflict(what).hint(overwrite_hint(volume))))
     }
 
     /// Refuses a volume that no rollback could promote. Each earlier promotion adds an ancestor.
@@ -157,6 +179,11 @@ impl Mirror<'_> {
     fn blame_standby(&self, failure: Failure) -> Failure {
         failure.without_notes().hint(&self.standby_hint)
     }
+}
+
+pub(super) fn overwrite_hint(volume: &Volume) -> String {
+    let state = standby::branch(volume);
+    format!("--overwrite={state} keeps its content in a snapshot, and then replaces it")
 }
 
 /// Refuses a source whose content must not replace a good copy.

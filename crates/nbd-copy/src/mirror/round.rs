@@ -12,7 +12,7 @@ use nbd_api::{
 use nbd_model::snapshot::KEEP_LABEL;
 
 use super::changes::{self, ChangeList};
-use super::pair::{Mirror, OVERWRITE_HINT, Pair, RoundError, check_source};
+use super::pair::{Mirror, Pair, RoundError, check_source, overwrite_hint};
 use super::site::are_equal;
 use super::writer::{self, Content};
 use crate::failure::Failure;
@@ -168,7 +168,7 @@ impl Round<'_> {
                 // The next round must not take these changes for those of this one.
                 standby.label(&[(ROUND_LABEL, None)]).await?;
                 let failure = mirror.conflict("was changed outside a round, or fenced during one");
-                return Err(RoundError::Refused(failure.hint(OVERWRITE_HINT)));
+                return Err(RoundError::Refused(failure.hint(overwrite_hint(volume))));
             }
         }
         let saved = mirror.to.take_snapshot(mirror.name, self.keep_as, Labels::new()).await?;

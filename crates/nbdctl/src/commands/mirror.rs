@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nbd_copy::mirror::{Mirror, Report, RoundError};
+use nbd_copy::mirror::{Mirror, Overwrite, Report, RoundError};
 use nbd_copy::{Progress, RateLimit};
 use nbd_service::HumanDuration;
 use nbd_service::exit::USAGE;
@@ -56,9 +56,10 @@ pub(crate) struct Args {
     every: Option<HumanDuration>,
 
     /// Replace a volume that is no standby of this one, or was changed. A snapshot keeps its
-    /// content. This applies only to the first round.
-    #[arg(long)]
-    overwrite: bool,
+    /// content. This applies only to the first round. With the STATE that the refusal names, the
+    /// flag has no effect after the next promotion.
+    #[arg(long, value_name = "STATE", require_equals = true)]
+    overwrite: Option<Option<String>>,
 
     /// Read at most this many bytes a second, for example 50MiB.
     #[arg(long, value_name = "RATE", value_parser = RateLimit::parse)]
@@ -137,6 +138,11 @@ async fn next_round(
         to: load(to, &to_api, None, choices[0])?,
         from: load(args.common.clone(), api_flags, args.limit_rate.clone(), choices[1])?,
         may_overwrite,
+        overwrite: match &args.overwrite {
+            Some(Some(state)) => Overwrite::Branch(state),
+            _ if args.every.is_some() => Overwrite::NeverPromoted,
+            _ => Overwrite::Any,
+        },
         standby_hint: format!("check the standby's cluster, and its file {}", config.display()),
     };
     match mirror.round().await {
@@ -152,7 +158,7 @@ async fn rounds(
     progress: &ProgressDisplay,
 ) -> Result<(), Failure> {
     let mut out = CommandContext::new(api_flags)?.out;
-    let (may_overwrite, mut choices) = (AtomicBool::new(args.overwrite), [0; 2]);
+    let (may_overwrite, mut choices) = (AtomicBool::new(args.overwrite.is_some()), [0; 2]);
     let mut has_succeeded = false;
     loop {
         let started_at = Instant::now();

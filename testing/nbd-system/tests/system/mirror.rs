@@ -363,3 +363,20 @@ fn a_standby_follows_only_the_label_of_encryption() {
     b.promote();
     assert!(b.labels()["cinderblock/encryption"] == "lab" && b.labels()["team"].is_null());
 }
+
+#[test]
+fn a_forgotten_overwrite_spares_a_promoted_volume() {
+    let (a, b) = mirrored();
+    b.promote();
+    let (_, errors) = exits(&mut a.mirror(&b, &[]), 3);
+    let named = errors.split_whitespace().find(|it| it.starts_with("--overwrite=")).unwrap();
+    assert!(a.round(&b, &[named])["saved_as"].is_string());
+    assert!(a.round(&b, &[named])["saved_as"].is_null());
+
+    b.promote();
+    b.write(&[0], 9);
+    for flags in [&[named][..], &["--overwrite", "--every=1s"]] {
+        assert!(exits(&mut a.mirror(&b, flags), 3).1.contains("it was promoted"));
+    }
+    assert_eq!(b.read("ro")[0], 9);
+}

@@ -7,7 +7,7 @@ use nbd_api_client::{Client, requests};
 use nbd_backup::store::Location;
 use nbd_backup::{Key, Repository};
 use nbd_copy::backup::{self, Selection};
-use nbd_copy::mirror::Mirror;
+use nbd_copy::mirror::{Mirror, Overwrite};
 use nbd_copy::{CopyOptions, Failure, FailureKind, ManagedCluster, Progress, Reporter, restore};
 use nbd_testkit::{Cluster, DEADLINE, ServerProcess, noise};
 use tokio::runtime::Runtime;
@@ -174,6 +174,7 @@ fn the_second_round_of_a_mirror_builds_on_the_first() {
             to: standby.managed(progress()),
             may_overwrite: &AtomicBool::new(false),
             standby_hint: "check the standby".to_owned(),
+            overwrite: Overwrite::Any,
         };
         let report = run(mirror.round()).unwrap();
         assert_eq!(report.base, base);
