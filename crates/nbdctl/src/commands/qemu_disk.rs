@@ -3,7 +3,10 @@
 //! qemu sends the same export name at each reconnect. With `,resume` in this name, a machine that
 //! has lost its volume cannot overwrite the data of the next writer.
 
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -13,7 +16,7 @@ use nbd_proto::ExportName;
 use nbd_service::{HostPort, HumanDuration, stderr};
 
 use crate::api::{ApiFlags, Settings};
-use crate::failure::{CONFLICT, Failure};
+use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::nbd_address::{NbdServer, block_on};
 use crate::output::CommandContext;
 use crate::shell;
@@ -24,7 +27,7 @@ only one virtual machine. The exit code is 2 if the volume is missing, and 3 if 
 With --incoming, a running machine keeps the volume until the new one writes.
 
 Examples:
-  disk=$(nbdctl qemu-disk vm1 --nbd lb.example) && eval \"qemu-system-x86_64 -m 2G $disk\"
+  nbdctl qemu-disk vm1 --nbd lb.example -- qemu-system-x86_64 -m 2G
   nbdctl qemu-disk vm1-data --libvirt --migratable --target vdb > disk.xml";
 
 /// Flags of `nbdctl qemu-disk`.
@@ -63,6 +66,11 @@ pub(crate) struct Args {
     /// How long to wait for another writer to lose the volume.
     #[arg(long, default_value = "2s", value_name = "TIME")]
     retry_for: HumanDuration,
+
+    /// Run this command with the options added, instead of printing them. Each start then has its
+    /// own writer ID.
+    #[arg(last = true, value_name = "QEMU", conflicts_with = "libvirt")]
+    command: Vec<OsString>,
 }
 
 #[derive(Debug)]
@@ -108,7 +116,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         reconnect_seconds: args.reconnect_delay,
     };
     // An error in the text must come first, because the new writer ID ends the old one.
-    let text = if args.libvirt { disk.xml()? } else { disk.options()? };
+    let text = if args.libvirt { disk.xml()? } else { shell::line(&disk.options()?) + "\n" };
     register(&target, args.retry_for.get())?;
     if servers.len() > 1 {
         stderr::print_line(&format!("warning: qemu takes one address, so it uses only {server}"));
@@ -117,7 +125,9 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         let tls = tls.display();
         stderr::print_line(&format!("set nbd_tls_x509_cert_dir in libvirt's qemu.conf to {tls}"));
     }
-    out.print(&text)
+    let Some((program, words)) = args.command.split_first() else { return out.print(&text) };
+    let error = Command::new(program).args(words).args(disk.options()?).exec();
+    Err(Failure::new(FAILED, format!("cannot run {}: {error}", Path::new(program).display())))
 }
 
 /// The name under which qemu attaches, once the writer ID is registered.
@@ -137,8 +147,7 @@ pub(super) fn register(target: &Target, retry_for: Duration) -> Result<(), Failu
 }
 
 impl Disk<'_> {
-    /// One line for a shell.
-    fn options(&self) -> Result<String, Failure> {
+    fn options(&self) -> Result<Vec<String>, Failure> {
         let Self { name, reconnect_seconds, .. } = self;
         let (host, port, export) = (self.host(), self.server.port(), option_value(self.export));
         let mut blockdev = format!(
@@ -155,7 +164,7 @@ impl Disk<'_> {
         }
         let device = format!("virtio-blk-pci,drive={name},werror=stop,rerror=stop");
         words.extend(["-blockdev".to_owned(), blockdev, "-device".to_owned(), device]);
-        Ok(shell::line(&words) + "\n")
+        Ok(words)
     }
 
     fn xml(&self) -> Result<String, Failure> {

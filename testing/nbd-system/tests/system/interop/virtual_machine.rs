@@ -21,6 +21,28 @@ fn qemu_disk_creates_no_volume_and_ends_no_writer() {
     writer.write(0, &[1; 512]).unwrap();
 }
 
+#[test]
+fn each_start_through_qemu_disk_has_its_own_writer_id() {
+    let mut cluster = Cluster::builder().auto_create(true).start();
+    cluster.wait_for_map();
+    let node = cluster.node();
+    node.connect("vm").unwrap().disconnect().unwrap();
+    let start = |code| {
+        let words = ["qemu-disk", "vm", "--nbd", &node.uri(""), "--", "echo", "--format", "json"];
+        String::from_utf8(exits(nbdctl().args(words), code).0).unwrap()
+    };
+    let attach = |line: &str| {
+        let export = line.split_once("export=").unwrap().1.split_once(',').unwrap().0;
+        node.connect(&format!("{export},resume"))
+    };
+    let (first, second) = (start(0), start(0));
+    assert!(first.starts_with("--format json -blockdev driver=nbd,"), "{first}");
+    assert!(attach(&first).is_err());
+    let mut running = attach(&second).unwrap();
+    assert_eq!(start(3), "");
+    running.write(0, &[1; 512]).unwrap();
+}
+
 mod long {
     use std::fs::{self, File};
     use std::io::Write as _;
