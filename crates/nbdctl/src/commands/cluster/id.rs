@@ -81,6 +81,12 @@ pub(super) fn set(dir: &Path, id: ClusterId, api_flags: &ApiFlags) -> Result<(),
             let hint = "a copy needs another ID than its original: run `nbdctl cluster new-id`";
             return Err(Failure::new(CONFLICT, message).hint(hint));
         }
+        // The first start deletes the file `restored`.
+        Ok(Some(assigned)) if is_in_log && assigned != id && !dir.join("restored").exists() => {
+            let message = format!("{node} has run as a copy, so its log differs from the original");
+            let hint = "to add the node to the original cluster, start it with an empty directory";
+            return Err(Failure::new(CONFLICT, message).hint(hint));
+        }
         // The operator undoes an earlier call.
         Ok(Some(assigned)) if is_in_log && assigned != id => None,
         // A damaged file is replaced.

@@ -331,3 +331,17 @@ fn the_id_is_shown_only_when_all_shards_have_it() {
     wait_in_health(cluster.at(1), &id);
     wait_in_health(&balancer, &id);
 }
+
+#[test]
+fn a_new_id_can_be_undone_only_until_the_node_has_run() {
+    let mut cluster = builder().start();
+    let (original_id, id) = (id_of(&control(&cluster)), line(nbdctl().args(["cluster", "new-id"])));
+    cluster.at_mut(0).kill_9();
+    for next in [&id, &original_id, &id] {
+        exits(&mut set_id(cluster.at(0), next), 0);
+    }
+    pin(&cluster, &id);
+    cluster.at_mut(0).start();
+    cluster.at_mut(0).kill_9();
+    assert!(exits(&mut set_id(cluster.at(0), &original_id), 3).1.contains("has run as a copy"));
+}
