@@ -30,6 +30,20 @@ pub fn visible(text: &str) -> String {
     visible
 }
 
+/// Makes one line of a text, and cuts it where it would exceed `bytes_max` in JSON.
+#[must_use]
+pub fn clipped(text: &str, bytes_max: usize) -> String {
+    let (mut line, mut bytes) = (String::new(), 0);
+    for c in text.chars() {
+        bytes += c.len_utf8() + usize::from(matches!(c, '"' | '\\'));
+        if bytes > bytes_max {
+            return line + "...";
+        }
+        line.push(if c.is_control() || c.is_whitespace() { ' ' } else { c });
+    }
+    line
+}
+
 /// Quotes a word for a shell if it is empty or contains special characters. Invisible characters
 /// would not survive the screen and the clipboard, so they become escapes in `$'...'`.
 #[must_use]

@@ -8,11 +8,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use nbd_api::receiver::{AddReceiver, ReceiverFormat};
+use nbd_api::text::clipped;
 use reqwest::Url;
 
 use self::mail::Mail;
 use crate::message::Message;
-use crate::problem::one_line;
 
 pub(crate) const ERROR_BYTES_MAX: usize = 250;
 
@@ -109,8 +109,7 @@ impl Destination {
             Err(format!("the server has not answered within {} s", TIMEOUT.as_secs()).into())
         });
         // An error of TLS can quote all names of a certificate.
-        result
-            .map_err(|error| SendError { cause: one_line(&error.cause, ERROR_BYTES_MAX), ..error })
+        result.map_err(|error| SendError { cause: clipped(&error.cause, ERROR_BYTES_MAX), ..error })
     }
 }
 

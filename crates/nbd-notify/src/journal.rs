@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use nbd_api::receiver::Delivery;
+use nbd_api::text::clipped;
 use serde::{Deserialize, Serialize};
 
 use crate::destination::ERROR_BYTES_MAX;
 use crate::message::{Item, Kind, Message, State};
-use crate::problem::{Problem, ProblemId, SHARD_DOWN, one_line};
+use crate::problem::{Problem, ProblemId, SHARD_DOWN};
 use crate::tracker::Changes;
 
 /// Further warnings wait for room. The status of shards always has room.
@@ -159,7 +160,7 @@ impl Journal {
         let is_accepted = delivery.error.is_none();
         let is_alike = told.delivery.as_ref().is_some_and(|it| it.error.is_none() == is_accepted);
         if !is_alike || (is_accepted && message.kind != Kind::Heartbeat) {
-            let error = delivery.error.as_ref().map(|error| one_line(error, ERROR_BYTES_MAX));
+            let error = delivery.error.as_ref().map(|error| clipped(error, ERROR_BYTES_MAX));
             told.delivery = Some(Delivery { time: delivery.time, error });
         }
     }

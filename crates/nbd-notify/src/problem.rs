@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nbd_api::text::clipped;
 use nbd_api::{ClusterHealth, HealthStatus, HealthWarning};
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +52,7 @@ pub(crate) fn problems(health: &ClusterHealth) -> BTreeMap<ProblemId, Problem> {
     for warning in reasons(health).into_iter().chain(health.warnings.iter().cloned()) {
         let HealthWarning { kind, node, peer, message, advice } = warning;
         let id = ProblemId { kind, node, peer };
-        let line = |text: &str| one_line(text, TEXT_BYTES_MAX);
+        let line = |text: &str| clipped(text, TEXT_BYTES_MAX);
         if let Some(known) = all.get_mut(&id) {
             known.message = line(&format!("{}; {message}", known.message));
             // Shards are repaired one after another, and that deserves no message for each.
@@ -96,17 +97,4 @@ fn reasons(health: &ClusterHealth) -> Vec<HealthWarning> {
         ));
     }
     reasons
-}
-
-/// Replaces control characters, and cuts the text where it would exceed `bytes_max` in JSON.
-pub(crate) fn one_line(text: &str, bytes_max: usize) -> String {
-    let (mut line, mut bytes) = (String::new(), 0);
-    for letter in text.chars() {
-        bytes += letter.len_utf8() + usize::from(matches!(letter, '"' | '\\'));
-        if bytes > bytes_max {
-            return line + "...";
-        }
-        line.push(if letter.is_control() || letter.is_whitespace() { ' ' } else { letter });
-    }
-    line
 }

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use nbd_api::job::{JobRun, JobSettings};
+use nbd_api::text::clipped;
 use nbd_api::{ProblemType, Volume};
 use nbd_backup::PruneOptions;
 use nbd_copy::backup::JobRules;
+use nbd_copy::human::one_line;
 use nbd_model::cluster_map::RecordKind;
 use serde::{Deserialize, Serialize};
 
@@ -223,7 +225,8 @@ impl StoredJob {
         let kept = earlier.map(|(_, run)| run).filter(|run| run.succeeded > 0 || succeeded == 0);
         let ended = kept.map_or(now, |run| run.ended);
         let started = earlier.map_or(self.started, |(_, run)| run.started);
-        let error = outcome.error.as_deref().map(|error| clipped(error, ERROR_BYTES_MAX));
+        let error =
+            outcome.error.as_deref().map(|error| clipped(&one_line(error), ERROR_BYTES_MAX));
         self.set_state(if error.is_some() { RunState::Failed } else { RunState::Done });
         let run = JobRun { started, ended, succeeded, failed, uploaded_bytes, error };
         self.last = Some((self.current, run));
@@ -270,16 +273,4 @@ fn retention(settings: &JobSettings) -> Result<PruneOptions, ErrorResponse> {
     let rules = rules.map_err(|error| ErrorResponse::invalid("/keep", error.to_string()))?;
     let keep_deleted = settings.keep_deleted_seconds.map(Duration::from_secs);
     Ok(PruneOptions { keep_deleted, ..rules.unwrap_or_default() })
-}
-
-/// Cuts a text to one line that takes about `bytes_max` in JSON.
-pub(super) fn clipped(text: &str, bytes_max: usize) -> String {
-    let (line, mut bytes) = (nbd_copy::human::one_line(text), 0);
-    for (at, character) in line.char_indices() {
-        bytes += character.len_utf8() + usize::from(matches!(character, '"' | '\\'));
-        if bytes > bytes_max {
-            return format!("{}...", &line[..at]);
-        }
-    }
-    line
 }

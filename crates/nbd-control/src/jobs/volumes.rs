@@ -1,10 +1,10 @@
 //! The volumes that a job covers.
 
+use nbd_api::text::clipped;
 use nbd_api::{FillKind, Labels, Volume};
 use nbd_copy::human;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::record::clipped;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 use crate::service::views::volume_view;
