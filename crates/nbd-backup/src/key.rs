@@ -34,10 +34,12 @@ impl Key {
     /// # Errors
     /// The content has another form.
     pub fn parse(file: &[u8]) -> Result<Self> {
+        let digits =
+            |text: &str| from_hex(&text.trim_start_matches('\u{feff}').trim().to_ascii_lowercase());
         let key = match str::from_utf8(file) {
             // Text of 32 bytes is a password or half a key, which must not protect a repository.
-            Ok(text) => from_hex(&text.trim_start_matches('\u{feff}').trim().to_ascii_lowercase()),
-            Err(_) => file.try_into().ok(),
+            Ok(text) => digits(text),
+            Err(_) => file.try_into().ok().or_else(|| digits(&from_utf16(file)?)),
         };
         key.map(Self).ok_or(Error::InvalidKey)
     }
@@ -97,6 +99,17 @@ impl ObjectKey {
     }
 }
 
+/// Decodes UTF-16 with a byte order mark, in which Windows PowerShell saves text.
+fn from_utf16(file: &[u8]) -> Option<String> {
+    let unit: fn([u8; 2]) -> u16 = match file {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return None,
+    };
+    let (pairs, []) = file.as_chunks::<2>() else { return None };
+    char::decode_utf16(pairs.iter().copied().map(unit)).map(|it| it.ok()).collect()
+}
+
 fn nonce(offset: u32) -> Nonce {
     let mut nonce = [0; 12];
     nonce[8..].copy_from_slice(&offset.to_be_bytes());
@@ -119,7 +132,9 @@ mod tests {
         let key = Key([0xab; 32]);
         let text = key.to_file();
         let edited = format!("\u{feff}{}\r\n", text.trim().to_uppercase());
-        for file in [text.as_bytes(), edited.as_bytes(), &key.0] {
+        let little = Vec::from_iter(edited.encode_utf16().flat_map(u16::to_le_bytes));
+        let big = Vec::from_iter(edited.encode_utf16().flat_map(u16::to_be_bytes));
+        for file in [text.as_bytes(), edited.as_bytes(), &key.0, &little, &big] {
             assert_eq!(Key::parse(file).unwrap().0, key.0);
         }
         for file in ["", &text[..32], &text[1..], &text.repeat(2), &"é".repeat(32)] {
