@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::tz::Offset;
+use nbd_model::schedule::SCHEDULE_KEPT_MAX;
 use nbd_model::{InvalidSchedule, Schedule};
 
 use crate::lock::Lock;
@@ -47,6 +48,17 @@ impl PruneOptions {
             Err(InvalidSchedule::KeepsNothing) => None,
             Err(InvalidSchedule::Rule(rule)) => {
                 return invalid(format!("{rule:?} is not a rule of a schedule: {RULES}"));
+            }
+            Err(InvalidSchedule::Count(rule)) => {
+                return invalid(format!(
+                    "{rule:?} has an invalid count: keep 0 to {SCHEDULE_KEPT_MAX} backups"
+                ));
+            }
+            Err(InvalidSchedule::TooMany(count)) => {
+                return invalid(format!(
+                    "the rules from hourly to monthly keep {count} backups: keep at most \
+                     {SCHEDULE_KEPT_MAX}, or use last:N"
+                ));
             }
             Err(error) => return invalid(error.to_string()),
         };

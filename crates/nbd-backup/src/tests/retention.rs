@@ -30,6 +30,10 @@ async fn last_and_yearly_add_to_the_other_rules() {
     for rules in ["", "none", "last:0", "last", "last:-1", "last:1 last:2", "yearly:x", "often:1"] {
         assert!(PruneOptions::keeping(rules).is_err(), "{rules}");
     }
+    for rules in ["daily:365", "hourly:200 daily:200"] {
+        let error = PruneOptions::keeping(rules).unwrap_err().to_string();
+        assert!(error.contains("backups") && !error.contains("snapshot"), "{error}");
+    }
 }
 
 #[tokio::test]
