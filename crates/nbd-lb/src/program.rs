@@ -39,7 +39,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
             if check_config { check(&config) } else { serve(config, None, metrics).await }
         });
     }
-    let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
+    let cluster = ClusterConfig::of_service(args.cluster.as_deref())?;
     let file = args.cluster.clone();
     let config = Config::new(cluster, args).map_err(Failure::usage)?;
     if check_config {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use nbd_model::{ClusterId, ClusterMap, ClusterName};
 use nbd_net::{Connector, own_address};
 use nbd_rpc::{BoxFuture, CONNECT_TIMEOUT, Channels, OwnRole, Security, is_denied, reason, v1};
-use nbd_service::cluster::CLUSTER_DEFAULT;
+use nbd_service::cluster::{CLUSTER_DEFAULT, JOINED_GRPC_PORT};
 use nbd_service::tasks::TaskSet;
 use nbd_service::tls::Tls;
 use nbd_service::{ClusterConfig, HostPort};
@@ -30,7 +30,7 @@ const RETRY_WAIT: Duration = Duration::from_millis(250);
 #[group(skip)]
 pub struct JoinFlags {
     /// The gRPC addresses of some running nodes. The process takes its configuration from their
-    /// cluster, and ignores --cluster and NBD_SHARDS.
+    /// cluster, and ignores --cluster and NBD_SHARDS. The default port is 11002.
     #[arg(long, env = "NBD_JOIN", value_name = "ADDR[,ADDR]")]
     pub join: Option<String>,
 
@@ -90,7 +90,12 @@ impl JoinFlags {
     /// [`JoinError::Flag`].
     pub fn parse(&self) -> Result<Option<Join>, JoinError> {
         let addresses = self.join.iter().flat_map(|list| list.split(','));
-        let addresses = addresses.filter_map(|it| Self::value("--join", Some(it)).transpose());
+        let addresses = addresses.map(str::trim).filter(|it| !it.is_empty()).map(|text| {
+            let invalid =
+                |problem| JoinError::Flag { flag: "--join", value: text.to_owned(), problem };
+            HostPort::parse_with_default(text, JOINED_GRPC_PORT)
+                .map_err(|error| invalid(error.to_string()))
+        });
         let addresses: Vec<_> = addresses.collect::<Result<_, _>>()?;
         if addresses.is_empty() {
             return Ok(None);
@@ -316,5 +321,12 @@ mod tests {
             assert!(error.to_string().contains(message), "{error}");
             assert_eq!(error.may_pass(), may_pass, "{error}");
         }
+    }
+
+    #[test]
+    fn a_host_alone_gets_the_port_of_a_joined_node() {
+        let join = parse(["a,[::1]", "", ""]).unwrap().unwrap();
+        let addresses: Vec<_> = join.addresses.iter().map(ToString::to_string).collect();
+        assert_eq!(addresses, ["a:11002", "[::1]:11002"]);
     }
 }

@@ -50,7 +50,8 @@ pub struct Args {
     pub nbd_port: u16,
 
     /// With --join: the port for other processes of the cluster.
-    #[arg(long, env = "NBD_NODE_GRPC_PORT", default_value_t = 11002, value_name = "PORT")]
+    #[arg(long, env = "NBD_NODE_GRPC_PORT", value_name = "PORT")]
+    #[arg(default_value_t = nbd_service::cluster::JOINED_GRPC_PORT)]
     pub grpc_port: u16,
 
     /// With --join: the port for health checks and metrics.

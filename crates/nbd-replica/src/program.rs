@@ -73,7 +73,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
             }
         });
     }
-    let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
+    let cluster = ClusterConfig::of_service(args.cluster.as_deref())?;
     let config = Config::new(cluster, node()?, args.data_dir, args.tuning);
     let config = complete(config.map_err(Failure::usage)?)?.with_tls(tls()?);
     if args.check_config {

@@ -62,6 +62,8 @@ use crate::units::ByteSize;
 pub const NBD_PORT: u16 = 10809;
 /// Port of Raft and internal gRPC.
 pub const GRPC_PORT: u16 = 7400;
+/// The default gRPC port of a node that has no `cluster.toml`.
+pub const JOINED_GRPC_PORT: u16 = 11002;
 /// Port of probes, metrics and APIs.
 pub const HTTP_PORT: u16 = 8080;
 
@@ -145,6 +147,22 @@ impl ClusterConfig {
             None => Self::from_env().map_err(Failure::usage)?.ok_or_else(|| {
                 Failure::usage(anyhow::anyhow!("no cluster: give --cluster FILE or set NBD_SHARDS"))
             }),
+        }
+    }
+
+    /// Like [`from_file_or_env`](Self::from_file_or_env), for a service that could also join. The
+    /// systemd units always name a file, so a mistyped `NBD_JOIN` shows as a missing file.
+    ///
+    /// # Errors
+    /// A usage error if the configuration is missing or invalid.
+    pub fn of_service(file: Option<&Path>) -> Result<Self, Failure> {
+        match file.filter(|path| matches!(path.try_exists(), Ok(false))) {
+            Some(path) => Err(Failure::usage(anyhow::anyhow!(
+                "the cluster file {} does not exist: create it, or name a running node in \
+                 NBD_JOIN or --join",
+                path.display()
+            ))),
+            None => Self::from_file_or_env(file),
         }
     }
 

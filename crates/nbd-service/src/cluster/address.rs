@@ -42,9 +42,17 @@ impl HostPort {
     /// # Errors
     /// The text is neither a host nor `host:port`.
     pub fn parse_nbd(text: &str) -> Result<Self, InvalidAddress> {
+        Self::parse_with_default(text, super::NBD_PORT)
+    }
+
+    /// Parses an address, in which a host alone means `port`.
+    ///
+    /// # Errors
+    /// The text is neither a host nor `host:port`.
+    pub fn parse_with_default(text: &str, port: u16) -> Result<Self, InvalidAddress> {
         // A number alone is probably meant as a port.
         if is_host(text) && text.parse::<u64>().is_err() {
-            return Ok(Self { host: text.to_owned(), port: super::NBD_PORT });
+            return Ok(Self { host: text.to_owned(), port });
         }
         if text.contains(':') { text.parse() } else { Err(InvalidAddress::BadHost) }
     }

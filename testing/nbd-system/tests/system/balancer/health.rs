@@ -79,5 +79,5 @@ fn configuration_errors_are_reported_before_startup() {
     assert_eq!(error, "error: no cluster: give --cluster FILE or set NBD_SHARDS\n");
     let (code, _, error) = run(&["--cluster=/nowhere/cluster.toml"]);
     assert_eq!(code, Some(64));
-    assert!(error.contains("/nowhere/cluster.toml"), "{error}");
+    assert!(error.contains("/nowhere/cluster.toml") && error.contains("NBD_JOIN"), "{error}");
 }

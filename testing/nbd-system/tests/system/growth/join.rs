@@ -186,7 +186,7 @@ fn a_wrong_join_says_why_and_changes_nothing() {
         (&format!("--grpc-port={port}"), 1, "node b has the address"),
         ("--cluster-name=other", 1, "its name is test, and not other"),
         (&format!("--cluster-id={:032}", 1), 1, "belongs to another cluster"),
-        ("--join=127.0.0.1", 64, "it has no port"),
+        ("--join=127.0.0.1:grpc", 64, "its port is not a number"),
         ("--zone=rack 1", 64, "is not a valid name"),
         ("--advertise=127.0.0.1:1", 64, "without a port"),
         ("--http-port=0", 64, "from 1 to 65535"),

@@ -96,7 +96,7 @@ fn an_invalid_configuration_is_a_usage_error() {
     let missing = setup.directory.path().join("nowhere.toml");
     let cluster = format!("--cluster={}", missing.display());
     Run::new(&[&cluster, "--node=a", &data], &[])
-        .assert_fails(64, &["nowhere.toml", "No such file"]);
+        .assert_fails(64, &["nowhere.toml", "does not exist", "NBD_JOIN"]);
     Run::new(&["--node=a", &data], &[])
         .assert_fails(64, &["no cluster", "--cluster", "NBD_SHARDS"]);
     let shards = [("NBD_SHARDS", "[[\"a\"")];
