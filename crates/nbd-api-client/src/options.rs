@@ -25,6 +25,10 @@ pub fn set_option(settings: &mut VolumeSettings, name: &str, value: &str) -> Res
 /// # Errors
 /// Says why the text is no size.
 pub fn parse_bandwidth(text: &str) -> Result<u64, String> {
+    // The units of sizes ignore case, so a rate in bits would become eight times as high.
+    if ["kb/s", "Kb/s", "Mb/s", "Gb/s"].iter().any(|unit| text.ends_with(unit)) {
+        return Err(format!("{text:?} counts bits: divide by 8, and write bytes as in 100MB/s"));
+    }
     let size = text.strip_suffix("/s").unwrap_or(text).parse::<ByteSize>();
     size.map(ByteSize::bytes).map_err(|error| error.to_string())
 }
@@ -59,7 +63,8 @@ mod tests {
     fn a_bandwidth_is_a_size_with_an_optional_suffix() {
         assert_eq!(parse_bandwidth("200MiB"), Ok(200 << 20));
         assert_eq!(parse_bandwidth("200MiB/s"), Ok(200 << 20));
-        for text in ["", "/s", "fast", "-1MiB", "200MiB/h"] {
+        assert_eq!(parse_bandwidth("100MB/s"), Ok(100_000_000));
+        for text in ["", "/s", "fast", "-1MiB", "200MiB/h", "100Mb/s", "1 Gb/s"] {
             assert!(parse_bandwidth(text).is_err(), "{text}");
         }
     }

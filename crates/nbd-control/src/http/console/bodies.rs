@@ -74,11 +74,17 @@ pub(super) fn volume_changes(values: &FormValues, volume: Option<&Volume>) -> Bo
 
 pub(super) fn new_limits(values: &FormValues) -> Body {
     let [iops, bandwidth] = [&values.iops_limit, &values.bandwidth_limit]
-        .map(|text| if text.is_empty() { "0" } else { text.trim_end_matches("/s") });
+        .map(|text| if text.is_empty() { "0" } else { text.as_str() });
     // The API explains what is wrong with a text that is no number.
     let iops = iops.parse::<u64>().map_or_else(|_| iops.into(), Value::from);
-    let object = Map::from_iter([("iops_limit".to_owned(), iops)]);
-    Body(with_size(object, "bandwidth_limit", bandwidth))
+    let mut object = Map::from_iter([("iops_limit".to_owned(), iops)]);
+    let bandwidth = nbd_api_client::parse_bandwidth(bandwidth);
+    object.extend(bandwidth.iter().map(|it| ("bandwidth_limit".to_owned(), Value::from(*it))));
+    let mut fields = Fields::new(object);
+    if let Err(error) = bandwidth {
+        fields.reject("/bandwidth_limit", error);
+    }
+    Body(fields)
 }
 
 pub(super) fn new_snapshot(values: &FormValues) -> OptionalBody {

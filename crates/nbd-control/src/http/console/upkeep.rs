@@ -83,8 +83,9 @@ fn converted(field: &str, text: &str, values: &FormValues) -> Result<Value, Erro
     let invalid = |detail: &str| ErrorResponse::invalid(&format!("/{field}"), detail);
     Ok(match field {
         "quota" | "max_volumes" if text == "none" => Value::Null,
-        "quota" | "limit_rate" => {
-            let size = text.trim_end_matches("/s").parse::<ByteSize>();
+        "limit_rate" => nbd_api_client::parse_bandwidth(text).map_err(|it| invalid(&it))?.into(),
+        "quota" => {
+            let size = text.parse::<ByteSize>();
             size.map_err(|error| invalid(&error.to_string()))?.bytes().into()
         }
         "max_volumes" => {
