@@ -306,15 +306,23 @@ fn change_event(before: &v1::Volume, after: &v1::Volume) -> Option<Event> {
     let others = [
         (before.description != after.description, "changed the description".to_owned()),
         (before.snapshot_schedule != *schedule, format!("set the schedule to {schedule:?}")),
-        (
-            limits(before) != limits(after),
-            format!("set the limits to {iops} IOPS and {:#}/s", ByteSize::new(bandwidth)),
-        ),
+        (limits(before) != limits(after), limits_change(iops, bandwidth)),
     ];
     let others = others.into_iter().filter_map(|(differs, text)| differs.then_some(text));
     let parts = Vec::from_iter(others.chain(changed.into_iter().map(label)));
     (!parts.is_empty())
         .then(|| Event::new("volume_changed", parts.join(", ")).of_volume(&after.name))
+}
+
+/// Describes the new limits of a volume, in which 0 means no limit.
+fn limits_change(iops: u64, bandwidth: u64) -> String {
+    let rate = ByteSize::new(bandwidth);
+    match (iops, bandwidth) {
+        (0, 0) => "removed the limits".to_owned(),
+        (_, 0) => format!("set the limits to {iops} IOPS and any bandwidth"),
+        (0, _) => format!("set the limits to {rate:#}/s and any IOPS"),
+        _ => format!("set the limits to {iops} IOPS and {rate:#}/s"),
+    }
 }
 
 /// Validates the body of a resize request.

@@ -88,3 +88,14 @@ fn df_divides_the_disk_and_names_the_largest_volume() {
     assert_shows(&operator.run("df", 0), &parts);
     assert_shows(&operator.page("/capacity"), &["nbd-1-1", "name=b"]);
 }
+
+#[test]
+fn a_removed_limit_is_not_reported_as_zero() {
+    let cluster = Cluster::builder().replicas(1).start();
+    let operator = Operator::of(&cluster);
+    operator.run("volume create db --iops 500 --bandwidth 10MiB", 0);
+    operator.run("volume set db --bandwidth 0", 0);
+    operator.run("volume set db --iops 0", 0);
+    wait_for_kinds(&operator, "kind=volume_changed", &["volume_changed"; 2]);
+    assert_shows(&operator.run("events", 0), &["500 IOPS and any bandwidth", "removed the limits"]);
+}
