@@ -41,7 +41,9 @@ impl Scope {
     pub(crate) fn check_new_name(&self, name: &str) -> Result<(), ErrorResponse> {
         match &self.caller.project {
             Some(project) if !self.caller.manages(name) => {
-                Err(restricted(project, &format!("begin the volume's name with {project}/")))
+                let example = format!("{project}/{}", name.rsplit('/').next().unwrap_or(name));
+                let advice = format!("begin the volume's name with {project}/, as in {example:?}");
+                Err(restricted(project, &advice))
             }
             _ => Ok(()),
         }

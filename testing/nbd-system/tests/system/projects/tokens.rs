@@ -206,3 +206,9 @@ fn a_project_lifts_only_its_own_limits() {
     site.run("root", "volume set shop/new --iops 0");
     site.run("shop", "volume set shop/new --iops 900");
 }
+
+#[test]
+fn a_name_without_the_prefix_gets_the_right_name_as_advice() {
+    let refusal = Site::start().exits("shop", "volume create db", 5);
+    assert!(refusal.contains("shop/db") && !refusal.contains("admin role"), "{refusal}");
+}
