@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use nbd_api::{Member, MemberRole, StopBlocker, StopCheck};
 use nbd_model::ShardId;
+use nbd_rpc::v1::status_reply::Role;
 
 use super::Overview;
 use crate::limits::CAUGHT_UP_LAG_MAX;
@@ -41,6 +42,9 @@ impl Overview {
     /// of the calls say more, because the control API may be the one that is cut off or refused.
     pub(super) fn missing_majority(&self, shard: ShardId) -> Option<String> {
         let (down, all) = (self.down_nodes(shard), self.configured.get(&shard)?.len());
+        if !down.is_empty() && self.is_forming() {
+            return Some(format!("waiting for {} to form the cluster", down.join(" and ")));
+        }
         let verb = if down.len() == 1 { "is" } else { "are" };
         (all.div_ceil(2)..all)
             .contains(&down.len())
@@ -61,12 +65,32 @@ impl Overview {
                  them{last_resort}"
             );
         }
+        if self.is_forming() {
+            return format!(
+                "start {}; a new cluster forms once all its nodes run. If the cluster is not new, \
+                 the running nodes lack their data: check their data directories first",
+                down.join(", ")
+            );
+        }
         format!(
             "start {}; I/O continues once a majority is back. If the data of a majority is lost, \
              keep all remaining data directories and see \"Lost majority\" in RECOVERY.md \
              for `nbdctl recover`{last_resort}",
             down.join(", ")
         )
+    }
+
+    /// Whether nodes answer, and nothing shows that their cluster has ever run.
+    fn is_forming(&self) -> bool {
+        let mut replies = self.reports().map(|(_, reply)| reply).peekable();
+        self.map.is_none()
+            && replies.peek().is_some()
+            && replies.all(|reply| {
+                let mut statuses = reply.shards.iter().map(|hosted| hosted.status.as_ref());
+                reply.cluster_id.is_empty()
+                    && !reply.shards.is_empty()
+                    && statuses.all(|it| it.is_some_and(|it| it.role() == Role::Forming))
+            })
     }
 
     /// The configured nodes of `shard` that do not answer.

@@ -4,7 +4,7 @@ use nbd_testkit::{Cluster, http, wait_until};
 use tempfile::TempDir;
 
 use super::{Operator, assert_shows};
-use crate::control::api::wait_for;
+use crate::control::api::{control, wait_for};
 use crate::up::support::{Up, exits, port_after};
 
 #[test]
@@ -70,4 +70,25 @@ fn a_healthy_cluster_gives_no_advice_but_tells_of_volumes_beyond_its_space() {
         assert_shows(&run(words).1, &["note: the disks have space for only"]);
     }
     assert_shows(&String::from_utf8(run("health").0).unwrap(), &["% of the space"]);
+}
+
+#[test]
+fn only_a_cluster_that_has_formed_can_lose_its_majority() {
+    let mut cluster = Cluster::builder().shards(&[&["a", "b", "c"]]).prepare();
+    cluster.at_mut(0).spawn();
+    let operator = Operator(control(&cluster));
+    let wait_for_text = |part: &str, advises_recovery: bool| {
+        wait_until(part, || {
+            let (code, text) = operator.try_run("health");
+            code == Some(4) && text.contains(part) && text.contains("recover") == advises_recovery
+        });
+    };
+    wait_for_text("waiting for b and c to form the cluster", false);
+
+    cluster.nodes()[1..].iter_mut().for_each(|node| node.spawn());
+    wait_for(&operator.0, "cluster/health", |it| it["status"] == "ok");
+    for node in &mut cluster.nodes()[1..] {
+        node.kill_9();
+    }
+    wait_for_text("has no majority: b, c are down", true);
 }
