@@ -1,7 +1,5 @@
 //! Chooses one of a volume's backups.
 
-use jiff::civil::{Date, DateTime, Time};
-use jiff::tz::Offset;
 use nbd_api::Timestamp;
 use nbd_backup::{Backup, Catalog, Id, Repository, VolumeId};
 
@@ -134,29 +132,16 @@ pub(super) fn warn_of_namesake(name: &str, other: &Backup, progress: &Progress) 
 }
 
 impl At {
-    /// Parses an ID, a day or a time.
+    /// Parses an ID, or a time as [`human::parse_time`] does.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
-        let at = text.parse().map(Self::Id).ok().or_else(|| last_instant(text).map(Self::Time));
-        at.ok_or(
-            "expected the ID of a backup, or a time such as 2026-12-18 or 2026-12-18T04:30:00Z",
+        // `04:30:00` is also a duration, and would choose another backup than the user means.
+        let lacks_date = text.contains(':') && !text.contains(['-', 'T']);
+        let period = human::parse_time(text, Timestamp::now()).filter(|_| !lacks_date);
+        let time = period.map(|period| Self::Time(*period.end()));
+        text.parse().map(Self::Id).ok().or(time).ok_or(
+            "expected the ID of a backup, or a time such as 2026-12-18, 2026-12-18T04:30:00Z or 2h",
         )
     }
-}
-
-/// The end of the day or the second that `text` names. Lists show no fractions of a second.
-fn last_instant(text: &str) -> Option<Timestamp> {
-    let time = match text.parse::<Timestamp>() {
-        Ok(time) => time,
-        // The parser would ignore the name of a zone.
-        Err(_) if text.contains('[') => return None,
-        Err(_) if text.contains(['T', 't', ' ']) => {
-            Offset::UTC.to_timestamp(text.parse::<DateTime>().ok()?).ok()?
-        }
-        Err(_) => {
-            Offset::UTC.to_timestamp(text.parse::<Date>().ok()?.to_datetime(Time::MAX)).ok()?
-        }
-    };
-    if text.contains('.') { Some(time) } else { Timestamp::new(time.as_second(), 999_999_999).ok() }
 }
 
 #[cfg(test)]
@@ -175,7 +160,15 @@ mod tests {
             assert_eq!(At::parse(text), Ok(At::Time(last.parse().unwrap())), "{text}");
         }
         assert!(matches!(At::parse(&"a".repeat(32)), Ok(At::Id(_))));
-        for text in ["", "yesterday", "2026-02-30", "2026-12-18T04:30[Asia/Tokyo]", "9999-12-31"] {
+        assert!(matches!(At::parse("2h"), Ok(At::Time(time)) if time < Timestamp::now()));
+        for text in [
+            "",
+            "04:30:00",
+            "yesterday",
+            "2026-02-30",
+            "2026-12-18T04:30[Asia/Tokyo]",
+            "9999-12-31",
+        ] {
             assert!(At::parse(text).is_err(), "{text}");
         }
     }

@@ -1,9 +1,14 @@
-//! Human-readable sizes and names, for messages.
+//! Human-readable sizes, times and names.
 
+use std::ops::RangeInclusive;
+
+use jiff::Timestamp;
+use jiff::civil::{Date, DateTime, Time};
+use jiff::tz::Offset;
 use nbd_access::{RULE_PREFIX, rule_labels};
 use nbd_api::Volume;
 use nbd_api::text::visible;
-use nbd_service::ByteSize;
+use nbd_service::{ByteSize, HumanDuration};
 
 /// Maximum number of digits with which an exact size is still easy to read.
 const EXACT_DIGITS_MAX: usize = 5;
@@ -61,6 +66,35 @@ pub fn time(seconds: u64) -> String {
         60..3600 => format!("{} m {:02} s", seconds / 60, seconds % 60),
         _ => format!("{} h {:02} m", seconds / 3600, seconds % 3600 / 60),
     }
+}
+
+/// Parses a date, a date with a time, or a duration before `now`. The default zone is UTC.
+///
+/// Returns the whole day or second that `text` names, because lists show no fractions of a second.
+pub fn parse_time(text: &str, now: Timestamp) -> Option<RangeInclusive<Timestamp>> {
+    let text = text.trim();
+    if let Ok(age) = text.strip_suffix(" ago").unwrap_or(text).parse::<HumanDuration>() {
+        let time = now.checked_sub(age.get()).ok()?.max(Timestamp::UNIX_EPOCH);
+        return Some(time..=time);
+    }
+    let text = text.strip_suffix(" UTC").unwrap_or(text);
+    let in_utc = |time: DateTime| Offset::UTC.to_timestamp(time).ok();
+    let time = match text.parse::<Timestamp>() {
+        Ok(time) => time,
+        // The parser would ignore the name of a zone.
+        Err(_) if text.contains('[') => return None,
+        Err(_) if text.contains(['T', 't', ' ']) => in_utc(text.parse().ok()?)?,
+        Err(_) => {
+            let day = text.parse::<Date>().ok()?;
+            return Some(in_utc(day.to_datetime(Time::MIN))?..=in_utc(day.to_datetime(Time::MAX))?);
+        }
+    };
+    let last = if text.contains('.') {
+        time
+    } else {
+        Timestamp::new(time.as_second(), 999_999_999).ok()?
+    };
+    Some(time..=last)
 }
 
 /// Escapes a name, and quotes it if it is empty or contains whitespace or escapes.
@@ -126,5 +160,23 @@ mod tests {
         assert_eq!(name("a b"), "\"a b\"");
         assert_eq!(name("a\x1b[2J\n"), r#""a\u{1b}[2J\n""#);
         assert_eq!(name("a\u{202e}b"), r#""a\u{202e}b""#);
+    }
+
+    #[test]
+    fn a_time_is_a_date_an_instant_or_an_age() {
+        let now: Timestamp = "2026-12-18T12:00:00Z".parse().unwrap();
+        for (text, first) in [
+            ("2026-12-17", "2026-12-17T00:00:00Z"),
+            ("2026-12-17 UTC", "2026-12-17T00:00:00Z"),
+            ("2026-12-17T04:30", "2026-12-17T04:30:00Z"),
+            ("2026-12-17 04:30:07 UTC", "2026-12-17T04:30:07Z"),
+            ("2026-12-17T04:30+01:00", "2026-12-17T03:30:00Z"),
+            ("1h30m", "2026-12-18T10:30:00Z"),
+            ("2 days ago", "2026-12-16T12:00:00Z"),
+            ("36500d", "1970-01-01T00:00:00Z"),
+        ] {
+            assert_eq!(parse_time(text, now).unwrap().start().to_string(), first, "{text}");
+        }
+        assert_eq!(parse_time("2026-12-17 04:30 CET", now), None);
     }
 }

@@ -105,13 +105,11 @@ const NANOSECONDS: Units = &[
     ("ns", 1),
 ];
 
-/// Parses the maximum age of a copy. It also accepts days, which settings do not need.
+/// Parses the maximum age of a copy. Stored labels can have more days than a [`HumanDuration`].
 #[must_use]
 pub fn parse_age(text: &str) -> Option<Duration> {
-    match text.strip_suffix('d') {
-        Some(days) => Duration::from_secs(86_400).checked_mul(days.parse().ok()?),
-        None => text.parse().ok().map(HumanDuration::get),
-    }
+    let days = || Duration::from_secs(86_400).checked_mul(text.strip_suffix('d')?.parse().ok()?);
+    text.parse().ok().map(HumanDuration::get).or_else(days)
 }
 
 /// Parses a duration into nanoseconds.
@@ -466,6 +464,7 @@ mod tests {
             ("2 days", "48h"),
         ] {
             assert_eq!(text.parse::<HumanDuration>().unwrap().to_string(), same, "{text}");
+            assert_eq!(parse_age(text), duration(same).ok(), "{text}");
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use nbd_api::{Event, Timestamp};
-use nbd_service::{HumanDuration, stderr};
+use nbd_service::stderr;
 
 use crate::api::{ApiFlags, Client, requests};
 use crate::failure::{Failure, UNAVAILABLE};
@@ -50,7 +50,8 @@ pub(crate) struct Args {
     /// Show only events of this kind, such as node_down. Can be repeated.
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
-    /// Begin this long ago, such as 2h, or at a time such as 2026-01-31T22:00:00Z.
+    /// Begin this long ago, such as 2h, or at a time such as 2026-01-31 (the start of that day) or
+    /// 2026-01-31T22:00. The default zone is UTC.
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<Timestamp>,
     /// Show only this many of the newest events. Default: 100, or all with --since.
@@ -59,10 +60,9 @@ pub(crate) struct Args {
 }
 
 fn since(text: &str) -> Result<Timestamp, String> {
-    let ago = |time: HumanDuration| earlier(Timestamp::now(), time.get());
-    let time = text.parse().ok().or_else(|| text.parse().ok().map(ago));
-    time.ok_or_else(|| {
-        "expected a duration such as 2h, or a time such as 2026-01-31T22:00:00Z".into()
+    let period = human::parse_time(text, Timestamp::now());
+    period.map(|period| *period.start()).ok_or_else(|| {
+        "expected a duration such as 2h, or a time such as 2026-01-31 or 2026-01-31T22:00".into()
     })
 }
 

@@ -35,7 +35,7 @@ pub(super) struct Args {
     #[arg(long, alias = "repository")]
     repo: String,
     /// Use the backup with this ID, or the newest one up to this time: 2026-12-18 (the end of that
-    /// day), 2026-12-18T04:30 or 2026-12-18T04:30+01:00. The default zone is UTC.
+    /// day), 2026-12-18T04:30, 2026-12-18T04:30+01:00 or 2h (ago). The default zone is UTC.
     #[arg(long, value_name = "TIME|ID", value_parser = At::parse)]
     at: Option<At>,
     /// Restore the volume under this name.
