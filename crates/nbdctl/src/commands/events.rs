@@ -5,11 +5,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use clap::builder::PossibleValuesParser;
 use nbd_api::{Event, Timestamp};
+use nbd_rpc::history::EVENT_KINDS;
 use nbd_service::stderr;
 
 use crate::api::{ApiFlags, Client, requests};
-use crate::failure::{Failure, UNAVAILABLE};
+use crate::failure::{Failure, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, ListPrinter, Style};
 
@@ -48,7 +50,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Show only events of this kind, such as node_down. Can be repeated.
-    #[arg(long, value_name = "KIND")]
+    #[arg(long, value_name = "KIND", hide_possible_values = true)]
+    #[arg(value_parser = PossibleValuesParser::new(EVENT_KINDS.iter().copied()))]
     kind: Vec<String>,
     /// Begin this long ago, such as 2h, or at a time such as 2026-01-31 (the start of that day) or
     /// 2026-01-31T22:00. The default zone is UTC.
@@ -117,6 +120,13 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         stderr::print_line(&format!(
             "note: no answer from {nodes}; other nodes have copies of most events"
         ));
+    }
+    // A removed node still has events, so an unknown name is no error.
+    if let Some(node) = args.node.as_deref().filter(|_| events.is_empty())
+        && client.send(&requests::node(node)).is_err_and(|failure| failure.code() == NOT_FOUND)
+    {
+        let node = human::name(node);
+        stderr::print_line(&format!("note: there is no node {node}; see `nbdctl node list`"));
     }
     let is_json = out.is_json();
     let columns = ["TIME", "KIND", "VOLUME", "USER", "MESSAGE"].map(Column::left);

@@ -99,3 +99,14 @@ fn a_removed_limit_is_not_reported_as_zero() {
     wait_for_kinds(&operator, "kind=volume_changed", &["volume_changed"; 2]);
     assert_shows(&operator.run("events", 0), &["500 IOPS and any bandwidth", "removed the limits"]);
 }
+
+#[test]
+fn a_mistyped_filter_does_not_look_like_a_quiet_cluster() {
+    let cluster = Cluster::builder().shards(&[&["a"]]).start();
+    let operator = Operator::of(&cluster);
+    let refusal = operator.run("events --kind volume-created", 64);
+    assert_shows(&refusal, &["'volume_created'", "node_down"]);
+    assert_shows(&operator.run("events --node b", 0), &["there is no node b"]);
+    let quiet = operator.run("events --node a --since 2999-01-01", 0);
+    assert!(!quiet.contains("no node") && !quiet.contains("node_started"), "{quiet}");
+}
