@@ -31,7 +31,8 @@ pub fn exact_size(bytes: u64) -> String {
     if short == exact { short } else { format!("{short} ({exact})") }
 }
 
-/// Formats a measured byte count with at most one decimal place.
+/// Formats bytes in the largest unit, with at most one decimal place. Tables, totals and progress
+/// use this, so that their numbers are easy to compare.
 pub fn amount(bytes: u64) -> String {
     if bytes == 0 {
         return "0".to_owned();
@@ -59,13 +60,14 @@ pub fn bandwidth(bytes: f64) -> String {
     if bytes < 0.5 { "0".to_owned() } else { format!("{}/s", scaled(bytes)) }
 }
 
-/// Formats the duration of a copy: `1 h 02 m`, `3 m 07 s`, `45 s`.
+/// Formats a duration as flags take it: `45s`, `3m7s`, `24h`, `7d`. Days begin at 48 hours.
 pub fn time(seconds: u64) -> String {
-    match seconds {
-        0..60 => format!("{seconds} s"),
-        60..3600 => format!("{} m {:02} s", seconds / 60, seconds % 60),
-        _ => format!("{} h {:02} m", seconds / 3600, seconds % 3600 / 60),
-    }
+    let hours = seconds / 3600;
+    let (days, hours) = if hours < 48 { (0, hours) } else { (hours / 24, hours % 24) };
+    let parts = [(days, 'd'), (hours, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];
+    let parts = parts.iter().filter(|(count, _)| *count > 0);
+    let text = Vec::from_iter(parts.map(|(count, unit)| format!("{count}{unit}"))).concat();
+    if text.is_empty() { "0s".to_owned() } else { text }
 }
 
 /// Parses a date, a date with a time, or a duration before `now`. The default zone is UTC.
@@ -178,5 +180,12 @@ mod tests {
             assert_eq!(parse_time(text, now).unwrap().start().to_string(), first, "{text}");
         }
         assert_eq!(parse_time("2026-12-17 04:30 CET", now), None);
+    }
+
+    #[test]
+    fn durations_round_trip() {
+        for text in ["0s", "59s", "3m7s", "1h2m", "24h", "2d1h", "7d"] {
+            assert_eq!(time(text.parse::<HumanDuration>().unwrap().get().as_secs()), text);
+        }
     }
 }

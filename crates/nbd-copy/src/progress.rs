@@ -85,7 +85,7 @@ impl Progress {
         };
         format!(
             "{done}: {}, {} of data transferred{resumed} in {}, {}/s",
-            human::size(size),
+            human::amount(size),
             human::amount(transferred),
             human::time(passed.as_secs()),
             human::amount(rate)

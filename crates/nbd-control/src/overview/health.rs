@@ -4,7 +4,7 @@ use nbd_api::{Member, MemberRole};
 use nbd_model::cluster_map::REPLACE_CORDONED_AFTER;
 use nbd_model::{Placement, ShardId, Term};
 use nbd_rpc::v1::status_reply::Role;
-use nbd_service::{ByteSize, HumanDuration};
+use nbd_service::HumanDuration;
 
 use super::Overview;
 use super::majority::spare_voters;
@@ -137,7 +137,7 @@ fn member_problem(member: &Member, has_asked_nodes: bool) -> Option<String> {
              there is space"
         )),
         Some(bytes) if *bytes < WRITABLE_MIN => {
-            Some(format!("{who} has {:#} left to write to", ByteSize::new(*bytes)))
+            Some(format!("{who} has {} left to write to", nbd_copy::human::amount(*bytes)))
         }
         Some(_) => None,
     }

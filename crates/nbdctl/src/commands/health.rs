@@ -155,7 +155,7 @@ fn usage_summary(cluster: &Cluster, health: &ClusterHealth) -> String {
     }
     let least = if missing > 0 { "at least " } else { "" };
     let volumes = human::counted(cluster.volumes, "volume");
-    let (size, taken) = (human::size(cluster.provisioned), human::amount(cluster.allocated));
+    let (size, taken) = (human::amount(cluster.provisioned), human::amount(cluster.allocated));
     let sessions = human::counted(cluster.sessions, "session");
     let excess = cluster.provisioned_percent.filter(|percent| *percent > 100);
     let excess = excess.map(|percent| format!("; sizes add up to {percent}% of the space"));

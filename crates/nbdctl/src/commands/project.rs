@@ -87,7 +87,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 }
 
 fn row(project: &ProjectUse) -> Vec<Cell> {
-    let size = |bytes| Cell::from(human::size(bytes));
+    let size = |bytes| Cell::from(human::amount(bytes));
     vec![
         human::visible(&project.name).into(),
         Cell::number(project.volumes),
@@ -104,7 +104,7 @@ fn summary(project: &ProjectUse) -> String {
         Some(limit) if present < limit => format!("{} of {}", show(present), show(limit)),
         Some(limit) => format!("{} of {} (growth is refused)", show(present), show(limit)),
     };
-    let bytes = part(project.provisioned, project.quota, human::size);
+    let bytes = part(project.provisioned, project.quota, human::amount);
     let volumes = part(project.volumes, project.max_volumes, |count| count.to_string());
     format!("project {}: provisioned {bytes}, volumes {volumes}\n", human::visible(&project.name))
 }

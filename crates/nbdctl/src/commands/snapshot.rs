@@ -269,7 +269,7 @@ fn list_columns() -> Vec<Column> {
 fn list_row(out: &Output, snapshot: &Snapshot) -> Vec<Cell> {
     vec![
         human::name(&snapshot.export).into(),
-        human::size(snapshot.size).into(),
+        human::amount(snapshot.size).into(),
         snapshot.created.map_or_else(Cell::none, |then| human::age(out.now, then).into()),
         if snapshot.automatic { "auto" } else { "manual" }.to_owned().into(),
         Cell::number(snapshot.sessions.into()),

@@ -424,7 +424,7 @@ fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
     let age = volume.created.map_or_else(Cell::none, |then| human::age(out.now, then).into());
     vec![
         human::name(&volume.name).into(),
-        human::size(volume.size).into(),
+        human::amount(volume.size).into(),
         allocated.map_or_else(Cell::none, |bytes| human::amount(bytes).into()),
         attached.map_or_else(Cell::none, |count| Cell::number(count.into())),
         Cell::number(volume.shard.into()),

@@ -155,12 +155,12 @@ impl Reporter for Stderr {
 }
 
 impl ProgressSnapshot {
-    /// `45 % 460MiB of 1GiB, 210MiB/s, 3 s left`
+    /// `45 % 460MiB of 1GiB, 210MiB/s, 3s left`
     fn text(&self) -> String {
         let mut text = match self.total {
             0 => bytes(self.done),
             total => {
-                format!("{:>3} % {} of {}", self.percent(), bytes(self.done), human::size(total))
+                format!("{:>3} % {} of {}", self.percent(), bytes(self.done), bytes(total))
             }
         };
         let Some(rate) = self.rate else { return text };
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn the_text_shows_progress_and_time_left() {
-        assert_eq!(HALF.text(), " 50 % 512MiB of 1GiB, 50MiB/s, 10 s left");
+        assert_eq!(HALF.text(), " 50 % 512MiB of 1GiB, 50MiB/s, 10s left");
         assert_eq!(ProgressSnapshot { rate: None, ..HALF }.text(), " 50 % 512MiB of 1GiB");
         let stalled = ProgressSnapshot { rate: Some(0.0), ..HALF };
         assert_eq!(stalled.text(), " 50 % 512MiB of 1GiB, 0/s");
@@ -239,7 +239,7 @@ mod tests {
     fn amounts_are_short() {
         assert_eq!((bytes(0), bytes(1023)), ("0".to_owned(), "1023B".to_owned()));
         assert_eq!((bytes(1536), bytes(1 << 40)), ("1.5KiB".to_owned(), "1TiB".to_owned()));
-        assert_eq!((time(59), time(187)), ("59 s".to_owned(), "3 m 07 s".to_owned()));
-        assert_eq!(time(3720), "1 h 02 m");
+        let odd = ProgressSnapshot { total: 13_056 << 10, done: 2 << 20, rate: None };
+        assert_eq!(odd.text(), " 15 % 2MiB of 12.8MiB");
     }
 }

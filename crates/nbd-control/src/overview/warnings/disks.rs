@@ -1,8 +1,8 @@
 //! Finds disks that hang, are slow, or are nearly full.
 
 use nbd_api::HealthWarning;
+use nbd_copy::human;
 use nbd_rpc::v1;
-use nbd_service::ByteSize;
 
 use super::{Overview, duration, warning};
 use crate::limits::{
@@ -68,8 +68,8 @@ fn stalled_resync(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning>
 fn space(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
     let percent = reply.writable_bytes.checked_div(reply.disk_bytes / 100)?;
     (percent < WRITABLE_PERCENT_MIN).then(|| {
-        let left = ByteSize::new(reply.writable_bytes);
-        let message = format!("the disk of {node} is nearly full: {left:#} is left for new data");
+        let left = human::amount(reply.writable_bytes);
+        let message = format!("the disk of {node} is nearly full: {left} is left for new data");
         let advice = if reply.disk_free_bytes < CHECKPOINT_BYTES_MIN && !reply.has_spare_file {
             "delete other files on this file system first, or grow it: deleting volumes or \
              snapshots frees nothing while it is completely full"

@@ -57,7 +57,7 @@ fn row(listed: &Listed) -> Vec<Cell> {
     vec![
         listed.device.to_string().into(),
         cell(target.map(|target| human::name(&target.volume))),
-        cell(listed.size.map(human::size)),
+        cell(listed.size.map(human::amount)),
         cell(target.map(|target| access(target.read_only).to_owned())),
         cell(target.map(|target| yes_or_no(target.tls.is_some()).to_owned())),
         Cell::new(state, style),

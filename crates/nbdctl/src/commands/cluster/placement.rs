@@ -1,7 +1,5 @@
 //! `nbdctl cluster plan` and `nbdctl cluster set`.
 
-use std::time::Duration;
-
 use nbd_api::{ClusterSettings, Placement, Plan, PlannedAction, UpdateCluster};
 use nbd_service::{ByteSize, HumanDuration};
 
@@ -92,16 +90,12 @@ pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failu
 }
 
 fn settings_text(out: &Output, settings: &ClusterSettings) -> String {
-    let replace_after = HumanDuration::new(Duration::from_secs(settings.replace_after_seconds));
-    let keep = Some(Duration::from_secs(settings.keep_deleted_seconds)).filter(|it| !it.is_zero());
+    let keep = Some(settings.keep_deleted_seconds).filter(|seconds| *seconds > 0);
     let replicas = (settings.replicas > 0).then(|| settings.replicas.to_string().into());
     out.details(&[
         ("Placement", vec![settings.placement.as_str().into()]),
-        ("Replace after", vec![replace_after.to_string().into()]),
-        (
-            "Keep deleted",
-            Vec::from_iter(keep.map(|time| HumanDuration::new(time).to_string().into())),
-        ),
+        ("Replace after", vec![human::time(settings.replace_after_seconds).into()]),
+        ("Keep deleted", Vec::from_iter(keep.map(|seconds| human::time(seconds).into()))),
         ("Replicas", Vec::from_iter(replicas)),
         ("Auto-create", Vec::from_iter(settings.auto_create.map(|it| it.to_string().into()))),
         ("Default size", Vec::from_iter(settings.default_size.map(|it| human::size(it).into()))),

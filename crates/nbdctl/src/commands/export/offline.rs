@@ -91,7 +91,7 @@ impl StoredVolume {
 
     fn damage_failure(&self) -> Failure {
         let damaged = self.volume.damaged();
-        let total = human::size(damaged.iter().map(|range| range.end - range.start).sum());
+        let total = human::amount(damaged.iter().map(|range| range.end - range.start).sum());
         let ranges = human::counted(damaged.len() as u64, "range");
         let name = human::name(&self.volume.info().name);
         let failure =

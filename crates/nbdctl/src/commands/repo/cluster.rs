@@ -65,7 +65,7 @@ pub(super) fn run(command: &Command, api_flags: &ApiFlags) -> Result<(), Failure
 
 fn backup_row(out: &Output, name: &str, time: Timestamp, size: u64) -> Vec<Cell> {
     let texts =
-        [human::name(name), format!("{time:.0}"), human::age(out.now, time), human::size(size)];
+        [human::name(name), format!("{time:.0}"), human::age(out.now, time), human::amount(size)];
     texts.map(Cell::from).into()
 }
 

@@ -89,7 +89,7 @@ fn row(out: &Output, (volume, backup): (&ListedVolume, &Backup)) -> Vec<Cell> {
         human::name(&backup.volume).into(),
         format!("{:.0}", backup.snapshot.created).into(),
         human::age(out.now, backup.snapshot.created).into(),
-        human::size(backup.snapshot.size).into(),
+        human::amount(backup.snapshot.size).into(),
         human::amount(backup.stored_bytes).into(),
         human::amount(backup.added_bytes).into(),
         identity.into(),

@@ -107,7 +107,7 @@ fn print(out: &mut Output, address: SocketAddr, exports: &Exports) -> Result<(),
     }
     let rows = exports.iter().map(|(name, backup)| {
         let age = human::age(out.now, backup.snapshot.created);
-        vec![human::name(name).into(), age.into(), human::size(backup.snapshot.size).into()]
+        vec![human::name(name).into(), age.into(), human::amount(backup.snapshot.size).into()]
     });
     let rows = rows.collect();
     out.print_rows(vec![Column::left("EXPORT"), Column::right("AGE"), Column::right("SIZE")], rows)

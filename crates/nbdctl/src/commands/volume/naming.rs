@@ -141,7 +141,7 @@ pub(super) fn list_deleted(
         let DeletedVolume { volume, deleted, kept_until, allocated, snapshots } = deleted;
         vec![
             human::name(&volume.name).into(),
-            human::size(volume.size).into(),
+            human::amount(volume.size).into(),
             allocated.map_or_else(Cell::none, |bytes| human::amount(bytes).into()),
             Cell::number(snapshots.count.into()),
             format!("{} ago", human::age(out.now, *deleted)).into(),
