@@ -21,6 +21,9 @@ pub trait Reporter: Debug + Send + Sync {
     /// [`Progress::bytes`] starts again, so earlier values say nothing about the rate.
     fn begin_phase(&self) {}
 
+    /// The following phases belong to `subject`, which is usually the name of a volume.
+    fn set_subject(&self, _subject: &str) {}
+
     /// A line about the normal course of the copy.
     fn info(&self, text: &str);
 
@@ -64,6 +67,11 @@ impl Progress {
     pub fn next_copy(&self) {
         self.transferred.store(0, Ordering::Relaxed);
         self.begin(0, 0);
+    }
+
+    /// Names what the following phases work on, in a call that handles several volumes.
+    pub fn set_subject(&self, subject: &str) {
+        self.reporter.set_subject(subject);
     }
 
     pub fn info(&self, text: &str) {

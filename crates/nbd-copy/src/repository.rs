@@ -112,6 +112,7 @@ pub fn prune<'a>(
     progress.call(async move {
         let (repository, _proof) = as_successor(repository, volume, state_directory);
         let counters = nbd_backup::Progress::default();
+        progress.set_subject(name);
         let pruned =
             follow(progress, &counters, repository.prune(volume, options, &counters)).await;
         let report = pruned.map_err(|error| match error {

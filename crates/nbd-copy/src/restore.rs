@@ -130,6 +130,7 @@ pub fn check<'a>(options: &'a Options, progress: &'a Arc<Progress>) -> Call<'a, 
     progress.call(with_leases(progress, move |leases| async move {
         let (mut done, mut failed) = (Vec::new(), FailedVolumes::default());
         for saved in saved::selected(options, &leases, &mut failed, progress).await? {
+            progress.set_subject(&saved.name);
             match saved.verify(progress).await {
                 Ok(()) => done.push(report(saved, Applied::Restored(None), progress)),
                 Err(failure) => failed.add(&saved.name, failure, progress)?,
@@ -149,6 +150,7 @@ async fn restore(
     let restore = Restore { options, cluster, progress, rival: Rival::Yield, journal: None };
     let (mut steps, repository) = (Vec::new(), options.repository.as_ref());
     for saved in volumes {
+        progress.set_subject(&saved.name);
         match restore.plan(&saved).await {
             Ok(step) => steps.push((saved, step)),
             // A comparison can meet damage, which must not keep the other volumes away.
@@ -169,6 +171,7 @@ async fn restore(
     }
     let mut done = Vec::new();
     for (saved, step) in steps {
+        progress.set_subject(&saved.name);
         match restore.apply(&saved, step).await {
             Ok(applied) => done.push(report(saved, applied, progress)),
             Err(failure) => {

@@ -185,6 +185,7 @@ async fn write_image(
         id: Some(volume.id.clone()),
         origin: cluster.options.nbd.first().to_string(),
     };
+    progress.set_subject(name);
     progress.next_copy();
     export::write_file(&options, source, progress).await?;
     let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));

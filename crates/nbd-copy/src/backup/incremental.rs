@@ -412,6 +412,7 @@ impl Run<'_> {
     ) -> Result<BackupReport, Failure> {
         let (counters, started_at) = (nbd_backup::Progress::default(), Instant::now());
         let (repository, _proof) = as_successor(self.repository, directory, self.state_directory());
+        self.cluster.progress.set_subject(&options.volume);
         let backup = repository.backup(source, options, &counters);
         let mut report =
             follow(&self.cluster.progress, &counters, backup).await.map_err(explain)?;

@@ -113,6 +113,7 @@ impl Run<'_> {
             members.push(Member { repository, source, options });
         }
         let (counters, started_at) = (nbd_backup::Progress::default(), Instant::now());
+        progress.set_subject(&human::counted(members.len() as u64, "volume"));
         let made =
             follow(progress, &counters, back_up_together(&members, volumes, &counters)).await;
         let mut reports = made.map_err(|GroupError { member, error }| {

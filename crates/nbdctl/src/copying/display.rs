@@ -45,6 +45,8 @@ enum Mode {
 struct DisplayState {
     /// The bar on the terminal, while it is visible.
     bar: Option<ProgressBar>,
+    /// Begins each line, as in `db: `. Empty if the command copies only one volume.
+    prefix: String,
     /// Recent pairs of elapsed time and completed bytes, oldest first.
     samples: Vec<(Duration, u64)>,
     started_at: Option<Instant>,
@@ -111,13 +113,14 @@ impl Stderr {
         match self.mode {
             Mode::Bar => {
                 let (width, _) = terminal::size(std::io::stderr());
-                view.draw(screen.bar.get_or_insert_with(terminal::progress_bar), width);
+                let DisplayState { bar, prefix, .. } = &mut *screen;
+                view.draw(bar.get_or_insert_with(terminal::progress_bar), prefix, width);
             }
             Mode::Lines
                 if now.duration_since(*screen.last_line_at.get_or_insert(now)) >= LINE_INTERVAL =>
             {
                 screen.last_line_at = Some(now);
-                let _ = writeln!(std::io::stderr(), "{}", view.text());
+                let _ = writeln!(std::io::stderr(), "{}{}", screen.prefix, view.text());
             }
             Mode::Lines | Mode::Quiet => {}
         }
@@ -131,7 +134,12 @@ impl Stderr {
 impl Reporter for Stderr {
     fn begin_phase(&self) {
         let mut screen = self.screen();
-        *screen = DisplayState { bar: screen.bar.take(), ..DisplayState::default() };
+        let (bar, prefix) = (screen.bar.take(), std::mem::take(&mut screen.prefix));
+        *screen = DisplayState { bar, prefix, ..DisplayState::default() };
+    }
+
+    fn set_subject(&self, subject: &str) {
+        self.screen().prefix = format!("{}: ", human::visible(subject));
     }
 
     fn info(&self, text: &str) {
@@ -158,23 +166,27 @@ impl ProgressSnapshot {
     /// `45 % 460MiB of 1GiB, 210MiB/s, 3s left`
     fn text(&self) -> String {
         let mut text = match self.total {
+            0 if self.done == 0 => return "waiting to begin".to_owned(),
             0 => bytes(self.done),
             total => {
                 format!("{:>3} % {} of {}", self.percent(), bytes(self.done), bytes(total))
             }
         };
         let Some(rate) = self.rate else { return text };
+        if rate < 1.0 {
+            return text + ", waiting";
+        }
         text += &format!(", {}/s", bytes(rounded(rate)));
         let left = self.total.saturating_sub(self.done);
-        if left > 0 && rate >= 1.0 {
+        if left > 0 {
             text += &format!(", {} left", time(rounded(to_f64(left) / rate)));
         }
         text
     }
 
     /// Draws the text, after a bar if `width` columns have room for one.
-    fn draw(&self, bar: &ProgressBar, width: usize) {
-        let text = self.text();
+    fn draw(&self, bar: &ProgressBar, prefix: &str, width: usize) {
+        let text = format!("{prefix}{}", self.text());
         let template = match width.saturating_sub(text.len() + 4).min(40) {
             columns @ 5.. if self.total > 0 => format!("[{{bar:{columns}}}] {{wide_msg}}"),
             _ => "{wide_msg}".to_owned(),
@@ -213,7 +225,8 @@ mod tests {
         assert_eq!(HALF.text(), " 50 % 512MiB of 1GiB, 50MiB/s, 10s left");
         assert_eq!(ProgressSnapshot { rate: None, ..HALF }.text(), " 50 % 512MiB of 1GiB");
         let stalled = ProgressSnapshot { rate: Some(0.0), ..HALF };
-        assert_eq!(stalled.text(), " 50 % 512MiB of 1GiB, 0/s");
+        assert_eq!(stalled.text(), " 50 % 512MiB of 1GiB, waiting");
+        assert_eq!(ProgressSnapshot { total: 0, done: 0, ..stalled }.text(), "waiting to begin");
         assert_eq!(ProgressSnapshot { total: 0, ..HALF }.text(), "512MiB, 50MiB/s");
         let nearly = ProgressSnapshot { done: (1 << 30) - 1, rate: None, ..HALF };
         assert_eq!(nearly.percent(), 99);
@@ -225,11 +238,12 @@ mod tests {
             let screen = indicatif::InMemoryTerm::new(10, width);
             let target = indicatif::ProgressDrawTarget::term_like(Box::new(screen.clone()));
             let bar = ProgressBar::with_draw_target(Some(100), target);
-            HALF.draw(&bar, width.into());
+            HALF.draw(&bar, "db: ", width.into());
             screen.contents()
         };
         let wide = screen(120);
         assert!(wide.starts_with(&format!("[{}{}]", "#".repeat(20), "-".repeat(20))), "{wide}");
+        assert!(wide.contains("] db:  50 %"), "{wide}");
         for width in [1, 10, 53, 60, 80, 200] {
             assert!(screen(width).lines().count() <= 1, "{width}: {}", screen(width));
         }
@@ -241,5 +255,13 @@ mod tests {
         assert_eq!((bytes(1536), bytes(1 << 40)), ("1.5KiB".to_owned(), "1TiB".to_owned()));
         let odd = ProgressSnapshot { total: 13_056 << 10, done: 2 << 20, rate: None };
         assert_eq!(odd.text(), " 15 % 2MiB of 12.8MiB");
+    }
+
+    #[test]
+    fn the_name_of_the_volume_is_escaped_and_outlasts_a_phase() {
+        let display = ProgressDisplay::new(true);
+        display.set_subject("a\nb");
+        display.next_copy();
+        assert_eq!(display.stderr.screen().prefix, r"a\nb: ");
     }
 }

@@ -40,6 +40,7 @@ pub(super) async fn run(
     let share = args.read_data.unwrap_or(0.0);
     let mut has_read_chunks = share > 0.0;
     for ListedVolume { id, name, .. } in &volumes {
+        progress.set_subject(name);
         let checked = repository::check(&repository, *id, share, progress).await;
         let checked = checked.and_then(|report| {
             has_read_chunks |= report.read_bytes > 0;
