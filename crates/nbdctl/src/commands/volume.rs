@@ -35,7 +35,7 @@ use std::str::FromStr;
 use clap::{Subcommand, ValueEnum};
 use nbd_api::{
     CopyKind, Fenced, FillKind, HealthStatus, ListedVolume, ResizeVolume, Snapshot, SnapshotUse,
-    TraceVolume, Traced, UpdateVolume, Volume, VolumeDetails,
+    Timestamp, TraceVolume, Traced, UpdateVolume, Volume, VolumeDetails,
 };
 use nbd_model::WriterId;
 use nbd_model::snapshot::KEEP_LABEL;
@@ -229,7 +229,7 @@ Examples:
 
 USED is the space that the volume takes up on each replica. ATTACHED is the number of connections
 of its clients. SNAP-USED is the further space that only its snapshots take up. HEALTH is that of
-its shard.
+its shard. BACKUP is the age of its last backup into a repository.
 
 A clone or a rolled-back volume also has the data of its PARENT, which USED does not count. The
 hidden snapshots of a deleted volume count in SNAP-USED of one clone that needs them.
@@ -416,22 +416,29 @@ fn list_columns() -> Vec<Column> {
         Column::left("LABELS"),
         Column::left("HEALTH"),
         Column::left("PARENT"),
+        Column::right("BACKUP"),
     ]
 }
 
 fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
     let ListedVolume { volume, allocated, attached, snapshots, parent, health, .. } = listed;
-    let age = volume.created.map_or_else(Cell::none, |then| human::age(out.now, then).into());
+    let age = |then: Option<Timestamp>| {
+        then.map_or_else(Cell::none, |then| human::age(out.now, then).into())
+    };
+    let (backup, mut others) = (CopyKind::Backup.last(&volume.labels), volume.labels.clone());
+    if backup.is_some() {
+        others.remove(CopyKind::Backup.time_label());
+    }
     vec![
         human::name(&volume.name).into(),
         human::amount(volume.size).into(),
         allocated.map_or_else(Cell::none, |bytes| human::amount(bytes).into()),
         attached.map_or_else(Cell::none, |count| Cell::number(count.into())),
         Cell::number(volume.shard.into()),
-        age,
+        age(volume.created),
         Cell::number(snapshots.count.into()),
         human::amount(snapshots.allocated).into(),
-        labels::cell(&volume.labels),
+        labels::cell(&others),
         // The trouble of a shard is more urgent than the state of one of its volumes.
         match (health, &volume.fill) {
             (Some(HealthStatus::Ok) | None, Some(fill)) if fill.kind != FillKind::Standby => {
@@ -440,6 +447,7 @@ fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
             _ => health.map_or_else(Cell::none, shard::health),
         },
         parent.as_ref().map_or_else(Cell::none, |it| clones::parent_word(it).into()),
+        age(backup),
     ]
 }
 

@@ -46,7 +46,7 @@ struct FakeState {
 }
 
 /// The timestamp of `seconds` ago.
-fn ago(seconds: i64) -> String {
+pub(crate) fn ago(seconds: i64) -> String {
     let now = jiff::Timestamp::now().as_second();
     jiff::Timestamp::from_second(now - seconds).unwrap().to_string()
 }

@@ -1,6 +1,6 @@
 //! Compares the output with golden files.
 
-use crate::fake::FakeApi;
+use crate::fake::{FakeApi, ago};
 use crate::support::{assert_golden, nbdctl, run, run_against};
 
 /// Masks timestamps, which differ between runs. Ages are stable.
@@ -51,6 +51,15 @@ fn tables_match_the_golden_files() {
 }
 
 #[test]
+fn the_age_of_the_last_backup_replaces_its_label() {
+    let fake = FakeApi::start();
+    let labels = serde_json::json!({"cinderblock/last-backup": ago(7 * 3600), "team": "a"});
+    fake.add_volume("saved", labels);
+    let text = run_against(&fake, &["volume", "list", "--prefix=saved"]).succeeds();
+    assert!(text.ends_with(" 7h\n") && text.contains(" team=a "), "{text}");
+}
+
+#[test]
 fn json_output_is_the_api_response() {
     let fake = FakeApi::start();
     let text = run_against(&fake, &["volume", "list", "--output", "json"]).succeeds();
@@ -79,7 +88,8 @@ fn json_output_is_the_api_response() {
     let none = run_against(&fake, &["volume", "list", "--prefix=none"]).succeeds();
     assert_eq!(
         none,
-        "NAME  SIZE  USED  ATTACHED  SHARD  AGE  SNAPSHOTS  SNAP-USED  LABELS  HEALTH  PARENT\n"
+        "NAME  SIZE  USED  ATTACHED  SHARD  AGE  SNAPSHOTS  SNAP-USED  LABELS  HEALTH  PARENT  \
+         BACKUP\n"
     );
 }
 
