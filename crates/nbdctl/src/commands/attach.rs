@@ -28,7 +28,6 @@ use nbd_proto::ExportName;
 use nbd_service::{ByteSize, HumanDuration};
 
 use self::command::ClientCommand;
-pub(crate) use self::command::example_device;
 pub(crate) use self::detach::{DetachArgs, detach};
 pub(crate) use self::list::{ListArgs, list};
 use crate::api::{ApiFlags, Client, Settings};

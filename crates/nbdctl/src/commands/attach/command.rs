@@ -119,11 +119,6 @@ fn forms() -> &'static [NameForm] {
     find_program(NBD_CLIENT).map_or(&[NameForm::Path][..], |program| NameForm::of(&program))
 }
 
-/// The first device in the form that the installed `nbd-client` accepts, for examples.
-pub(crate) fn example_device() -> String {
-    forms()[0].name(Device::FIRST)
-}
-
 /// The reason why `nbd-client` cannot run on this machine, if any.
 fn blocker() -> Option<String> {
     let missing = "nbd-client is not installed (`apt install nbd-client` on Debian and Ubuntu, \

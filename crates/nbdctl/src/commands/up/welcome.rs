@@ -10,7 +10,6 @@ use serde::de::DeserializeOwned;
 use super::plan::Plan;
 use super::shape::counted;
 use super::supervisor::{BALANCER, ServiceState, Supervisor};
-use crate::commands::attach::example_device;
 use crate::shell;
 
 /// Only a failure delays a new cluster for longer, and `nbdctl health` then names it.
@@ -63,9 +62,7 @@ async fn poll<T: DeserializeOwned>(
 
 /// Builds the message. `volumes` is the number of volumes, if known.
 pub(super) fn text(plan: &Plan, supervisor: &Supervisor, volumes: Option<u64>) -> String {
-    let (nbd, http, api) = (local(&plan.nbd), local(&plan.http), local(&plan.api));
-    // IPv6 addresses need brackets only in URIs.
-    let (host, port) = (nbd.host().trim_matches(['[', ']']), nbd.port());
+    let (nbd, api) = (local(&plan.nbd), local(&plan.api));
     let (shape, data_dir) = (shape(plan), plan.data_dir.display());
     let cluster = match volumes {
         _ if plan.is_new => "New cluster".to_owned(),
@@ -75,13 +72,13 @@ pub(super) fn text(plan: &Plan, supervisor: &Supervisor, volumes: Option<u64>) -
         None => "Cluster".to_owned(),
     };
     let services = services(plan, supervisor);
-    let grpc = shell::word(&plan.cluster.nodes()[0].addresses.grpc.to_string());
     // Use the path that the user typed, so that the commands can be pasted.
     let nbdctl = shell::word(&std::env::args().next().unwrap_or_else(|| "nbdctl".to_owned()));
-    let name = plan.cluster.name();
-    let of_cluster =
-        if name.as_str() == "cinderblock" { String::new() } else { format!(" --cluster {name}") };
-    // Omit `--server` for the default address.
+    // Omit the flags for default addresses.
+    let at = match nbd.to_string().as_str() {
+        "127.0.0.1:10809" => String::new(),
+        address => format!(" --nbd {}", shell::word(address)),
+    };
     let server = match api.to_string().as_str() {
         "127.0.0.1:8090" => String::new(),
         _ => format!("--server {} ", shell::word(&format!("http://{api}"))),
@@ -93,34 +90,24 @@ pub(super) fn text(plan: &Plan, supervisor: &Supervisor, volumes: Option<u64>) -
     };
     let added = added(plan);
     let with_tls = super::tls::instructions(plan, &nbdctl, &nbd);
-    let device = example_device();
     let uri = shell::word(&format!("nbd://{nbd}/vol1"));
-    let [health, metrics] =
-        ["health", "metrics"].map(|page| shell::word(&format!("http://{http}/{page}")));
     format!(
         "\
 {cluster} in {data_dir}.
 Cinderblock is up: {shape}.
 {added}
-Attach a volume (any name; the first attach creates it):
-  nbd-client {host} {port} {device} -name vol1
-  qemu-system-x86_64 -m 1G -blockdev driver=nbd,node-name=vol1,export=vol1,server.type=inet,\
-server.host={host},server.port={port},reconnect-delay=600,open-timeout=60 \
--device virtio-blk-pci,drive=vol1
+Create a volume, and use it as a block device, in a virtual machine, or with any NBD client:
+  {nbdctl} {server}volume create vol1
+  sudo {nbdctl} {server}attach vol1{at}
+  {nbdctl} {server}qemu-disk vol1{at}
   nbdinfo {uri}
-{with_tls}Manage volumes:
+{with_tls}Look at the cluster:
   {nbdctl} {server}volume list
-  {nbdctl} {server}top
   http://{api}/console   (web console)
   http://{api}/docs      (API reference)
-Show leaders and metrics (each replica also serves its own /metrics):
-  curl {health}
-  {nbdctl} replica{of_cluster} --grpc {grpc} list
-  curl {metrics}
 
 {services}
-{watch}
-Stop with Ctrl-C. All acknowledged writes are on disk.
+{watch}Stop with Ctrl-C. All acknowledged writes are on disk.
 "
     )
 }

@@ -20,10 +20,9 @@ fn the_welcome_explains_attaching_monitoring_and_stopping() {
     let up = Up::start(&data, &[]);
     let (nbd, http) = (up.nbd, up.http);
     let expected = [
-        format!("nbd-client 127.0.0.1 {nbd} "),
+        format!("attach vol1 --nbd 127.0.0.1:{nbd}"),
         format!("nbdinfo nbd://127.0.0.1:{nbd}/"),
         format!("http://127.0.0.1:{http}/health"),
-        format!("http://127.0.0.1:{http}/metrics"),
         data.display().to_string(),
         "1 shard of 3 replicas".to_owned(),
         "Ctrl-C".to_owned(),

@@ -11,11 +11,10 @@ use tempfile::TempDir;
 
 use crate::up::support::{SMALL_LOG, Up, replica_ports, wait};
 
-/// Replaces the programs that need a kernel device or a virtual machine. Each replacement passes
-/// the printed address to a program with the same parser.
+/// Replaces the programs that need a kernel device or a virtual machine.
 const REPLACEMENTS: &str = r#"
-nbd-client() { "$NBD_CLIENT" -l "$1" "$2"; }
-qemu-system-x86_64() { exec qemu-io --image-opts "$4"; }
+sudo() { "$@" --print; }
+qemu-system-x86_64() { exec qemu-io --image-opts "$2"; }
 "#;
 
 /// Starts one replica, with the load balancer and the control API on `host`.
@@ -35,14 +34,13 @@ fn start(data: &Path, host: &str, nbd: u16, arguments: &[&str]) -> Up {
 fn shell(line: &str) -> Command {
     let mut command = Command::new("bash");
     command.args(["-O", "failglob", "-c", &format!("{REPLACEMENTS}{line}")]);
-    command.envs(tools::tool("nbd-client").map(|path| ("NBD_CLIENT", path)));
     command.env("no_proxy", "*").stdin(Stdio::null());
     command
 }
 
 #[test]
 fn the_commands_of_the_welcome_work_with_ipv4_and_ipv6() {
-    require_tools!["bash", "curl", "nbd-client", "nbdinfo", "qemu-io"];
+    require_tools!["bash", "nbdinfo"];
     for host in ["127.0.0.1", "[::1]"] {
         if TcpListener::bind(format!("{host}:0")).is_err() {
             tools::skip(file!(), &format!("needs the address {host}"));
@@ -52,10 +50,9 @@ fn the_commands_of_the_welcome_work_with_ipv4_and_ipv6() {
         let up = start(directory.path(), host, free_port(), &[]);
         let indented = up.welcome.lines().filter_map(|line| line.strip_prefix("  "));
         let commands: Vec<&str> = indented.filter(|line| !line.starts_with("http:")).collect();
-        assert_eq!(commands.len(), 10, "{}", up.welcome);
+        assert_eq!(commands.len(), 7, "{}", up.welcome);
         for line in commands {
-            let once = if line.ends_with(" top") { " --once" } else { "" };
-            let output = shell(&format!("{line}{once}")).output().unwrap();
+            let output = shell(line).output().unwrap();
             assert!(output.status.success(), "{line}: {output:?}");
         }
     }
@@ -66,18 +63,20 @@ fn the_disk_of_the_qemu_command_survives_a_restart() {
     require_tools!["bash", "qemu-io"];
     let (directory, nbd) = (TempDir::new().unwrap(), free_port());
     let up = start(directory.path(), "127.0.0.1", nbd, &[]);
-    let mut command = shell(up.line("  qemu"));
+    let line = |part: &str| up.welcome.lines().find(|line| line.contains(part)).unwrap();
+    assert!(shell(line("volume create")).output().unwrap().status.success());
+    let mut command = shell(&format!("eval \"qemu-system-x86_64 $({})\"", line("qemu-disk")));
     let mut qemu = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     let mut input = qemu.stdin.take().unwrap();
     input.write_all(b"write -P 1 0 512\n").unwrap();
-    let mut client = up.connect("vol1");
+    let mut client = up.connect("vol1@ro");
     wait_until("the first write", || client.read(0, 512).unwrap() == [1; 512]);
     up.kill_9();
     input.write_all(b"write -P 2 0 512\n").unwrap();
     drop(input);
     let up = start(directory.path(), "127.0.0.1", nbd, &[]);
     assert!(wait(&mut qemu).success());
-    assert_eq!(up.connect("vol1").read(0, 512).unwrap(), [2; 512]);
+    assert_eq!(up.connect("vol1@ro").read(0, 512).unwrap(), [2; 512]);
 }
 
 #[test]

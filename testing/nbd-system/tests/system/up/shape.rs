@@ -78,8 +78,6 @@ fn a_wrong_shape_is_refused_and_harms_nothing() {
 /// The output of `nbdctl replica list` for a node's gRPC address.
 fn members(up: &Up, node: &str) -> String {
     let grpc = port_after(up.line(node), "nbd://127.0.0.1:") + 1;
-    let nbdctl_replica = format!("nbdctl replica --grpc 127.0.0.1:{grpc} list");
-    assert!(up.welcome.contains(&nbdctl_replica), "{nbdctl_replica}: {}", up.welcome);
     let mut command = nbdctl();
     command.args(["replica", "--grpc", &format!("127.0.0.1:{grpc}"), "list"]);
     String::from_utf8(command.output().unwrap().stdout).unwrap()
