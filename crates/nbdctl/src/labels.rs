@@ -32,7 +32,7 @@ impl FromStr for Label {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Selector {
     /// List only those with this label. Repeat the option to require several labels.
-    #[arg(long = "label", short = 'l', alias = "selector", value_name = "KEY=VALUE")]
+    #[arg(long = "label", short = 'l', visible_alias = "selector", value_name = "KEY=VALUE")]
     labels: Vec<Label>,
     /// The form that Docker has for --label.
     #[arg(long, short, hide = true, value_name = "FILTER", value_parser = label_filter)]

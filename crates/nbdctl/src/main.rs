@@ -360,4 +360,24 @@ mod tests {
             assert!(!help(does_not).contains("--server"), "{does_not:?}");
         }
     }
+
+    #[test]
+    fn both_spellings_of_a_flag_mean_the_same() {
+        let parsed = |line: String| {
+            let words = line.split(' ').map(Into::into).collect();
+            format!("{:?}", parse_words::<Args>(command(), words).unwrap())
+        };
+        for (line, flags) in [
+            ("replica list", ["--cluster=a", "--cluster-name=a"]),
+            ("cluster upgrade", ["--check", "--dry-run"]),
+            ("backup dir", ["--label=a=b", "--selector=a=b"]),
+            ("restore dir", ["--label=a=b", "--selector=a=b"]),
+            ("job add a --repo=r --every=1h", ["--label=a=b", "--selector=a=b"]),
+            ("volume restore --repo=r", ["--label=a=b", "--selector=a=b"]),
+        ] {
+            let [old, new] = flags.map(|flag| parsed(format!("nbdctl {line} {flag}")));
+            assert_eq!(old, new);
+        }
+        assert!(parsed("nbdctl volume flatten a --wait".to_owned()).contains("no_wait: false"));
+    }
 }

@@ -61,6 +61,11 @@ pub(crate) fn refuse_ambiguous(command: &clap::Command, words: &[OsString]) -> R
         words.iter().any(|word| options.iter().any(|it| word.to_string_lossy().starts_with(it)));
     let words = words[global_option_words(command, words)..].iter().map_while(|it| it.to_str());
     let words: Vec<&str> = words.take_while(|word| !word.starts_with('-')).collect();
+    if matches!(words[..], [kind, "add" | "create", ..] if is_one_of(command, kind, &["node"])) {
+        return Err(Failure::usage("a node is added on its own machine")
+            .hint("run `nbdctl invite machine` here, and its `nbdctl join` line on the new machine")
+            .hint("without invitations, start `nbd-replica --join` there; see GROWTH.md"));
+    }
     let has_kind = words.first().is_some_and(|it| is_one_of(command, it, &["volume", "snapshot"]));
     let Some((&verb, names)) = words[usize::from(has_kind)..].split_first() else { return Ok(()) };
     let name = |index: usize, default| names.get(index).copied().unwrap_or(default);
@@ -268,5 +273,12 @@ mod tests {
                 ["nbdctl"].into_iter().chain(expected.split_whitespace()).collect();
             assert_eq!(found, expected, "{given}");
         }
+    }
+
+    #[test]
+    fn node_add_names_the_commands_that_add_a_node() {
+        let words = ["nbdctl", "node", "add", "d"].map(OsString::from);
+        let failure = refuse_ambiguous(&crate::command(), &words).unwrap_err();
+        assert!(failure.lines().any(|line| line.contains("nbdctl invite machine")));
     }
 }

@@ -53,6 +53,7 @@ pub(crate) struct Args {
 
     /// Back up only the volumes with this label. Repeat the option to require several labels.
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", conflicts_with = "names")]
+    #[arg(visible_alias = "selector")]
     labels: Vec<Label>,
 
     /// Back up all these volumes as of one instant. Needs a repository, and at most 64 volumes.

@@ -39,7 +39,7 @@ enum Command {
     #[command(after_help = UPGRADE_HELP)]
     Upgrade {
         /// Only show the levels and the processes that are not ready.
-        #[arg(long, alias = "dry-run")]
+        #[arg(long = "dry-run", visible_alias = "check")]
         check: bool,
     },
     /// Print the cluster ID, for the key cluster_id in cluster.toml.
@@ -70,7 +70,7 @@ Examples:
 
 const UPGRADE_HELP: &str = "\
 Examples:
-  nbdctl cluster upgrade --check
+  nbdctl cluster upgrade --dry-run
   nbdctl cluster upgrade";
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {

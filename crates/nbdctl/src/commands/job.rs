@@ -77,6 +77,7 @@ struct AddArgs {
     every: Option<HumanDuration>,
     /// Back up only the volumes with this label. Repeat the option to require several labels.
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
+    #[arg(visible_alias = "selector")]
     labels: Vec<Label>,
     /// Back up all volumes of the job as of one instant. They can be at most 64.
     #[arg(long)]

@@ -36,7 +36,8 @@ pub(crate) struct Args {
 
     /// The name of the cluster.
     #[arg(
-        long,
+        long = "cluster-name",
+        alias = "cluster",
         env = "NBD_CLUSTER",
         default_value = "cinderblock",
         global = true,

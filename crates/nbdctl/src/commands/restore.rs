@@ -42,6 +42,7 @@ pub(crate) struct Args {
     /// Restore only the volumes that have this label in their backup. Repeat the option to require
     /// several labels.
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", conflicts_with = "names")]
+    #[arg(visible_alias = "selector")]
     labels: Vec<Label>,
 
     /// Without names, also restore the volumes that were deleted before the last run of `backup`.

@@ -26,6 +26,9 @@ pub(super) enum Command {
         /// Return as soon as the copy has begun.
         #[arg(long)]
         no_wait: bool,
+        /// Wait until the copy ends, and show the progress. This is the default.
+        #[arg(long, conflicts_with = "no_wait")]
+        wait: bool,
     },
 }
 
@@ -68,9 +71,9 @@ lack the disk space, the exit code is 3.";
 pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), Failure> {
     match command {
         Command::Rollback(args) => args.run(context),
-        Command::Flatten { name, no_wait } => {
+        Command::Flatten { name, no_wait, wait } => {
             let response = context.client.send(&requests::flatten_volume(&name))?;
-            operation::report_started(&mut context, &response, !no_wait)
+            operation::report_started(&mut context, &response, wait || !no_wait)
         }
     }
 }

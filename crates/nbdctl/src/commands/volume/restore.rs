@@ -30,6 +30,7 @@ pub(super) struct Args {
     /// Restore the one volume that has this label in its last backup. Repeat the option to require
     /// several labels.
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", conflicts_with = "volume")]
+    #[arg(visible_alias = "selector")]
     labels: Vec<Label>,
     /// The repository, by its name in `nbdctl repo list`.
     #[arg(long, alias = "repository")]
