@@ -10,6 +10,7 @@
 //!
 //! Helpers:
 //! - `copying` has the flags, the display and the signals of the commands that copy.
+//! - `help` lays out the pages of `--help`.
 //! - `labels` parses and formats labels.
 //! - `once` makes a request safe to repeat after a lost response.
 //! - `revocation` waits until all processes refuse a certificate or token.
@@ -22,6 +23,7 @@ mod commands;
 mod copying;
 mod data_dir;
 mod failure;
+mod help;
 mod human;
 mod labels;
 mod nbd_address;
@@ -65,12 +67,13 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start a whole cluster on this machine.
+    /// Start a whole cluster on this machine, for a trial.
+    #[command(after_help = up::HELP)]
     Up(Box<up::Args>),
-    /// Create a cluster with TLS, of which this is the first machine.
+    /// Create a cluster with TLS, on its first machine.
     #[command(after_help = setup::init::HELP)]
     Init(Box<setup::init::Args>),
-    /// Join a cluster as a machine, client or admin, with the token of an invitation.
+    /// Join a cluster as a machine, client or admin, by invitation.
     #[command(after_help = setup::join::HELP)]
     Join(Box<setup::join::Args>),
     /// Run one service, such as nbd-replica, nbd-lb or nbd-control.
@@ -85,22 +88,22 @@ enum Command {
     /// Show the clients of volumes, and disconnect clients.
     #[command(after_help = session::HELP, alias = "sessions")]
     Session(session::Args),
-    /// Show and split the shards, and change which nodes hold and lead them.
+    /// Show and split shards, and move their replicas and leaders.
     #[command(after_help = shard::HELP, alias = "shards")]
     Shard(shard::Args),
-    /// Show the nodes, and take nodes out of use for maintenance.
+    /// Show nodes, drain them for maintenance, and remove them.
     #[command(after_help = node::HELP, alias = "nodes")]
     Node(node::Args),
-    /// Show the load balancers.
+    /// List the load balancers of the cluster.
     #[command(after_help = balancer::HELP, aliases = ["balancers", "lb"])]
     Balancer(balancer::Args),
-    /// Complete an upgrade of the cluster, and manage its ID.
+    /// Configure self-healing and undelete; restart and upgrade.
     #[command(after_help = cluster::HELP)]
     Cluster(cluster::Args),
     /// Show which processes and clients use TLS.
     #[command(after_help = tls::HELP)]
     Tls(tls::Args),
-    /// Show, watch and cancel long operations, such as copying a replica.
+    /// Watch and cancel long operations, such as copying a replica.
     #[command(after_help = operation::HELP, alias = "operations")]
     Operation(operation::Args),
     /// Show the health of the cluster.
@@ -112,16 +115,16 @@ enum Command {
     /// Show the activity of volumes and shards.
     #[command(after_help = top::HELP, alias = "stats")]
     Top(top::Args),
-    /// Show what has happened: failures, repairs, backups, and who has changed what.
+    /// Show past failures, repairs, backups and changes.
     #[command(after_help = events::HELP, alias = "event")]
     Events(events::Args),
     /// Show what uses the disk space, and when it will be full.
     #[command(after_help = df::HELP, alias = "capacity")]
     Df,
-    /// Collect the state, settings, metrics and recent log lines of all nodes in one archive.
+    /// Collect the state, metrics and logs of all nodes in a file.
     #[command(after_help = support_bundle::HELP)]
     SupportBundle(support_bundle::Args),
-    /// Mount a volume at a directory, also at each boot. Formats a blank volume.
+    /// Mount a volume, also at each boot; format it if it is blank.
     Mount(Box<mount::Args>),
     /// Unmount a volume or a backup, and no longer mount it at boot.
     #[command(alias = "unmount")]
@@ -135,10 +138,10 @@ enum Command {
     /// Show the NBD block devices of this machine.
     #[command(aliases = ["device", "showmapped"])]
     Devices(attach::ListArgs),
-    /// Print the options with which qemu or libvirt uses a volume as a disk.
+    /// Print the options with which qemu or libvirt uses a volume.
     #[command(after_help = qemu_disk::HELP)]
     QemuDisk(qemu_disk::Args),
-    /// Prepare libvirt's XML of a virtual machine for a live migration.
+    /// Prepare libvirt's XML for a live migration.
     #[command(after_help = qemu_migrate::HELP)]
     QemuMigrate,
     /// Keep a standby copy of a volume in another cluster.
@@ -147,17 +150,17 @@ enum Command {
     Import(Box<import::Args>),
     /// Copy a volume into an image.
     Export(Box<export::Args>),
-    /// Back up volumes, with their settings, into a repository or a directory.
+    /// Back up volumes now, into a repository or a directory.
     Backup(Box<backup::Args>),
-    /// Create the volumes of a backup.
+    /// Restore volumes from a backup.
     Restore(Box<restore::Args>),
-    /// Create, read and maintain a repository of backups, or add it to the cluster.
+    /// Create, browse and maintain a repository of backups.
     #[command(after_help = repo::HELP, alias = "repository")]
     Repo(Box<repo::Args>),
     /// Let the cluster back up volumes on a schedule.
     #[command(after_help = job::HELP, alias = "jobs")]
     Job(job::Args),
-    /// Make a stopped node the only voter of shards that have lost their majority for good.
+    /// Revive shards that have lost their majority for good.
     #[command(after_help = recover::HELP)]
     Recover(recover::Args),
     /// Create, renew and revoke the certificates for TLS.
@@ -172,11 +175,13 @@ enum Command {
     /// Set the quotas of projects, and show their use.
     #[command(after_help = project::HELP, aliases = ["projects", "quota"])]
     Project(project::Args),
-    /// Show and change the replicas of a shard. For use without a control API.
+    /// Show and change a shard's replicas while no control API runs.
+    #[command(after_help = replica::HELP)]
     Replica(Box<replica::Args>),
-    /// Distribute NBD clients over several load balancers.
+    /// Run a proxy that gives several load balancers one address.
+    #[command(after_help = "Example:\n  nbdctl balance --backends lb1:10809,lb2:10809")]
     Balance(Box<nbd_balance::Args>),
-    /// Request a URL for a health check. The exit code reports the result.
+    /// Request a URL, for the health check of a container.
     #[command(after_help = probe::HELP)]
     Probe(probe::Args),
     /// Print completions for a shell.
@@ -246,7 +251,7 @@ fn main() -> ExitCode {
         return failure.report();
     }
     let words = aliases::normalize(&line, words);
-    let Args { api_flags, command } = match parse_words::<Args>(line, words) {
+    let Args { api_flags, command } = match parse_words::<Args>(help::arrange(line), words) {
         Ok(args) => args,
         Err(code) => return code,
     };
@@ -344,7 +349,7 @@ mod tests {
     fn help_shows_api_flags_only_for_api_commands() {
         let help = |path: &[&str]| {
             let words = ["nbdctl"].iter().chain(path).chain(&["--help"]);
-            command().try_get_matches_from(words).unwrap_err().to_string()
+            help::arrange(command()).try_get_matches_from(words).unwrap_err().to_string()
         };
         for asks in [&["volume", "list"][..], &["top"], &["operation", "watch"], &[]] {
             assert!(help(asks).contains("--server"), "{asks:?}");

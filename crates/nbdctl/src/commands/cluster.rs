@@ -28,7 +28,7 @@ enum Command {
     /// Show the next actions of the planner, and what blocks them.
     #[command(after_help = placement::PLAN_HELP)]
     Plan,
-    /// Change the settings of placement, and those for new and deleted volumes.
+    /// Change the settings of self-healing and placement, and those for new and deleted volumes.
     #[command(after_help = placement::SET_HELP)]
     Set(placement::Settings),
     /// Restart one machine after the other, so that all run the installed program.

@@ -26,6 +26,17 @@ const ATTEMPTS: usize = 20;
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+pub(crate) const HELP: &str = "\
+Examples:
+  nbdctl replica list --grpc 10.0.0.1:11002 --cluster-name prod
+  nbdctl replica status --shard 1
+  nbdctl replica add nbd-1-4 10.0.0.4:11002
+  nbdctl replica replace 3 nbd-1-4 10.0.0.4:11002
+  nbdctl replica remove 3
+  nbdctl replica transfer 2
+
+These commands call a node directly. While a control API runs, use `nbdctl shard` instead.";
+
 /// Flags of `nbdctl replica`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -66,11 +77,14 @@ pub(crate) struct Args {
 enum Command {
     /// List the replicas of the shard, as the leader sees them.
     #[command(alias = "ls")]
+    #[command(after_help = HELP)]
     List,
     /// Show the state of the replica at the address in --grpc.
+    #[command(after_help = HELP)]
     Status,
     /// Add a replica. The node must be running, be configured for the shard, and have no replica of
     /// it. The node first deletes any data left from a removed replica.
+    #[command(after_help = HELP)]
     Add {
         /// The name of the node.
         node: String,
@@ -79,12 +93,14 @@ enum Command {
     },
     /// Remove a replica permanently.
     #[command(aliases = ["rm", "delete"])]
+    #[command(after_help = HELP)]
     Remove {
         /// The id of the replica, as `list` prints it.
         replica: u64,
     },
     /// Replace a running or failed replica with a new one on another node. The old replica is
     /// removed once the new one is a voter.
+    #[command(after_help = HELP)]
     Replace {
         /// The id of the old replica.
         replica: u64,
@@ -94,6 +110,7 @@ enum Command {
         at: HostPort,
     },
     /// Transfer leadership to another replica.
+    #[command(after_help = HELP)]
     Transfer {
         /// The id of the replica. Default: the most up-to-date replica.
         replica: Option<u64>,

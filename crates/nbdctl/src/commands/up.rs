@@ -50,6 +50,15 @@ const READY_GRACE: Duration = Duration::from_secs(3);
 /// After this time, the services that are still starting are printed.
 const WAITING_AFTER: Duration = Duration::from_secs(10);
 
+pub(crate) const HELP: &str = "\
+Examples:
+  nbdctl up
+  nbdctl up --data-dir /srv/trial --shards 2 --size 10GiB
+  nbdctl up --processes                          # to try failover
+
+The tuning flags of `nbdctl service nbd-replica --help`, such as --log-bytes-max, also work here.
+For a cluster on several machines, use `nbdctl init`.";
+
 /// Flags of `nbdctl up`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -83,7 +92,7 @@ pub(crate) struct Args {
     restart: bool,
 
     /// The log format. Logs go to standard error, and RUST_LOG sets the level.
-    #[arg(long, default_value = "text", value_name = "text|json")]
+    #[arg(long, default_value = "text", value_name = "text|json", hide_possible_values = true)]
     log_format: LogFormat,
 
     #[command(flatten)]

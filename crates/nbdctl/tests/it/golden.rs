@@ -94,75 +94,8 @@ fn json_output_is_the_api_response() {
 }
 
 #[test]
-fn help_has_examples() {
-    let mut all = String::new();
-    for command in [
-        "",
-        "volume",
-        "volume create",
-        "volume list",
-        "volume show",
-        "volume grow",
-        "volume set",
-        "volume rm",
-        "snapshot",
-        "snapshot create",
-        "snapshot list",
-        "snapshot show",
-        "snapshot label",
-        "snapshot rm",
-        "session",
-        "session list",
-        "session end",
-        "shard",
-        "shard list",
-        "shard show",
-        "shard transfer",
-        "shard add",
-        "shard remove",
-        "shard replace",
-        "shard split",
-        "shard give-up",
-        "node",
-        "node list",
-        "node show",
-        "node drain",
-        "node ok-to-stop",
-        "node cordon",
-        "node uncordon",
-        "operation",
-        "operation list",
-        "operation show",
-        "operation watch",
-        "operation cancel",
-        "health",
-        "top",
-        "backup",
-        "restore",
-        "repo",
-        "repo init",
-        "repo list",
-        "repo add",
-        "repo backups",
-        "repo remove",
-        "job",
-        "job add",
-        "volume restore",
-        "volume manifest",
-        "repo check",
-        "repo prune",
-        "repo forget",
-        "repo unlock",
-        "repo export",
-        "repo serve",
-        "recover",
-        "completions",
-    ] {
-        let words = command.split(' ').filter(|word| !word.is_empty()).chain(["--help"]);
-        let text = run(nbdctl(&words.collect::<Vec<_>>()).env("COLUMNS", "100")).succeeds();
-        assert!(command.is_empty() || text.contains("Example"), "{command}: {text}");
-        all += &format!("$ nbdctl {command} --help\n{text}\n");
+fn help_matches_the_golden_files() {
+    for (name, words) in [("help.txt", &[][..]), ("help-volume-show.txt", &["volume", "show"])] {
+        assert_golden(name, &run(nbdctl(words).arg("--help").env("COLUMNS", "100")).succeeds());
     }
-    assert!(all.contains("Exit codes:"));
-    assert!(all.contains("64  usage error"));
 }

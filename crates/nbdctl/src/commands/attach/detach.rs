@@ -9,6 +9,10 @@ use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 
 /// Flags of `nbdctl detach`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  sudo nbdctl detach /dev/nbd0
+  sudo nbdctl detach --volume vol1")]
 pub(crate) struct DetachArgs {
     /// The device, as /dev/nbdN.
     #[arg(required_unless_present = "volume", value_parser = device)]

@@ -18,7 +18,10 @@ States:
   connected     the device works
   reconnecting  requests wait for a new connection
   failed        requests fail; unmount the device, detach it, and attach the volume again
-  unmanaged     nbd-client or another program has attached the device; nothing reconnects it")]
+  unmanaged     nbd-client or another program has attached the device; nothing reconnects it
+
+Example:
+  nbdctl devices")]
 pub(crate) struct ListArgs {
     #[command(flatten)]
     state: StateFlag,

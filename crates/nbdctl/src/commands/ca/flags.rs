@@ -23,6 +23,20 @@ Examples:
 
 After `nbdctl init` or `nbdctl ca adopt`, list, revoke and rotate use the control API.";
 
+const REVOKE_HELP: &str = "\
+Example:
+  nbdctl ca revoke alice
+
+To end only the access of a project to one volume, use `nbdctl volume revoke`.";
+
+const ROTATE_HELP: &str = "\
+Examples:
+  nbdctl ca rotate
+  nbdctl ca rotate --timeout 10m
+  nbdctl ca rotate --force                       # without the machines and clients that are gone
+
+After an interruption, repeat the command. The old CA stays valid until the change ends.";
+
 /// The subcommands that never use the control API.
 pub(crate) const LOCAL_COMMANDS: [&str; 4] = ["init", "issue", "renew", "retire"];
 
@@ -55,13 +69,13 @@ pub(super) enum Command {
     #[command(after_help = HELP)]
     Renew(Renew),
     /// Revoke all certificates of a name, or one certificate.
-    #[command(after_help = HELP)]
+    #[command(after_help = REVOKE_HELP)]
     Revoke {
         /// A name, or a serial number from `nbdctl ca list --all`.
         name: String,
     },
     /// Remove the old CA, after `init --next` and `renew`.
-    #[command(after_help = HELP)]
+    #[command(after_help = "Example:\n  nbdctl ca retire")]
     Retire,
     /// Show the newest certificate of each name.
     #[command(after_help = HELP, alias = "ls")]
@@ -75,7 +89,7 @@ pub(super) enum Command {
     #[command(after_help = HELP)]
     Adopt,
     /// Replace the CA and all certificates of a running cluster, or continue to do so.
-    #[command(after_help = HELP)]
+    #[command(after_help = ROTATE_HELP)]
     Rotate(Rotate),
 }
 

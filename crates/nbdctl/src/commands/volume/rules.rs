@@ -24,7 +24,7 @@ pub(super) enum Command {
         #[arg(long)]
         write: bool,
     },
-    /// Remove a grant, and disconnect the clients that have needed it.
+    /// Remove a grant, and disconnect the clients that have needed it. Certificates stay valid.
     #[command(after_help = REVOKE_HELP)]
     Revoke(Subject),
 }
