@@ -99,7 +99,7 @@ Cinderblock is up: {shape}.
 Create a volume, and use it as a block device, in a virtual machine, or with any NBD client:
   {nbdctl} {server}volume create vol1
   sudo {nbdctl} {server}attach vol1{at}
-  {nbdctl} {server}qemu-disk vol1{at}
+  {nbdctl} {server}qemu-disk vol1{at} -- qemu-system-x86_64 -m 1G
   nbdinfo {uri}
 {with_tls}Look at the cluster:
   {nbdctl} {server}volume list

@@ -11,11 +11,11 @@ use tempfile::TempDir;
 
 use crate::up::support::{SMALL_LOG, Up, replica_ports, wait};
 
-/// Replaces the programs that need a kernel device or a virtual machine.
-const REPLACEMENTS: &str = r#"
-sudo() { "$@" --print; }
-qemu-system-x86_64() { exec qemu-io --image-opts "$2"; }
-"#;
+/// An attach needs a kernel device, so it only checks the volume.
+const SUDO: &str = r#"sudo() { "$@" --print; }; "#;
+
+/// Stands in for a virtual machine, and has the same parser for the value of `-blockdev`.
+const QEMU: &str = r#"bash -c 'exec qemu-io --image-opts "$2"' qemu"#;
 
 /// Starts one replica, with the load balancer and the control API on `host`.
 fn start(data: &Path, host: &str, nbd: u16, arguments: &[&str]) -> Up {
@@ -32,15 +32,16 @@ fn start(data: &Path, host: &str, nbd: u16, arguments: &[&str]) -> Up {
 
 /// Runs `line` in a shell that refuses unquoted brackets, as zsh does.
 fn shell(line: &str) -> Command {
+    let line = line.replace("qemu-system-x86_64 -m 1G", QEMU);
     let mut command = Command::new("bash");
-    command.args(["-O", "failglob", "-c", &format!("{REPLACEMENTS}{line}")]);
+    command.args(["-O", "failglob", "-c", &format!("{SUDO}{line}")]);
     command.env("no_proxy", "*").stdin(Stdio::null());
     command
 }
 
 #[test]
 fn the_commands_of_the_welcome_work_with_ipv4_and_ipv6() {
-    require_tools!["bash", "nbdinfo"];
+    require_tools!["bash", "nbdinfo", "qemu-io"];
     for host in ["127.0.0.1", "[::1]"] {
         if TcpListener::bind(format!("{host}:0")).is_err() {
             tools::skip(file!(), &format!("needs the address {host}"));
@@ -65,7 +66,7 @@ fn the_disk_of_the_qemu_command_survives_a_restart() {
     let up = start(directory.path(), "127.0.0.1", nbd, &[]);
     let line = |part: &str| up.welcome.lines().find(|line| line.contains(part)).unwrap();
     assert!(shell(line("volume create")).output().unwrap().status.success());
-    let mut command = shell(&format!("eval \"qemu-system-x86_64 $({})\"", line("qemu-disk")));
+    let mut command = shell(line("qemu-disk"));
     let mut qemu = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     let mut input = qemu.stdin.take().unwrap();
     input.write_all(b"write -P 1 0 512\n").unwrap();
