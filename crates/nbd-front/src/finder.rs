@@ -33,7 +33,7 @@ use nbd_rpc::{
     CallRefusal, Callee, IdSearch, InvalidAddress, KnownCluster, Outage, Security, forward_if,
     is_refusal, reason, v1, why_not_begun,
 };
-use nbd_service::{ClusterConfig, LiveCluster, tasks};
+use nbd_service::{ClusterConfig, LiveCluster, machine, tasks};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -115,6 +115,8 @@ pub struct ShardStatus {
     pub candidates: Vec<Callee>,
     /// No volume of the shard has `@` in its name. Stays known while the shard is down.
     pub excludes_at_names: bool,
+    /// The members that answer, and run on the machine of this process.
+    pub on_this_machine: Vec<MemberAddress>,
 }
 
 impl Finder {
@@ -437,6 +439,7 @@ fn status(shard: ShardId, routes: &Routes, route: Route) -> ShardStatus {
         contacts: routes.contacts().count(),
         streams: routes.open_count(),
         excludes_at_names: routes.excludes_at_names(),
+        on_this_machine: routes.on_this_machine(),
     }
 }
 
@@ -564,7 +567,8 @@ fn view_from(view: v1::ShardView) -> Result<View, CallRefusal> {
     };
     let members = view.members.into_iter().map(member).collect::<Result<_, _>>()?;
     let v1::ShardView { term, serving, excludes_at_names, .. } = view;
-    Ok(View { replica, term: Term(term), leader, serving, members, excludes_at_names })
+    let (term, is_on_this_machine) = (Term(term), view.machine == machine::id());
+    Ok(View { replica, term, leader, serving, members, excludes_at_names, is_on_this_machine })
 }
 
 fn address_from(at: v1::ReplicaAddress) -> Result<MemberAddress, CallRefusal> {
@@ -603,6 +607,7 @@ mod tests {
             leader: Some(at(2, "n2:1")),
             serving: true,
             excludes_at_names: false,
+            machine: 0,
             members: vec![
                 v1::ShardMember { at: Some(at(1, "n1:1")), voter: true },
                 v1::ShardMember { at: Some(at(2, "n2:1")), voter: true },

@@ -130,6 +130,7 @@ mod tests {
             streams,
             candidates: vec![],
             excludes_at_names: false,
+            on_this_machine: vec![],
         }
     }
 

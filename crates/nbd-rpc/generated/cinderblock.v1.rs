@@ -2315,6 +2315,9 @@ pub struct ShardView {
     /// No volume of the shard has `@` in its name, and none can get such a name. False if unknown.
     #[prost(bool, tag = "6")]
     pub excludes_at_names: bool,
+    /// The same number for all processes of the node's machine; 0 from an earlier release.
+    #[prost(fixed64, tag = "7")]
+    pub machine: u64,
 }
 /// A replica and how to reach it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

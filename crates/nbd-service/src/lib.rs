@@ -8,6 +8,7 @@
 //!   socket opens. The [`Reloader`] reads the file again on SIGHUP.
 //! - [`units`]: [`ByteSize`] (`64MiB`) and [`HumanDuration`] (`250ms`), for configuration.
 //! - [`format_level`]: the highest format level that this process supports.
+//! - [`machine`]: the machine and the zone of this process.
 //! - [`telemetry`]: logs to standard error and the Prometheus recorder.
 //! - [`stderr`]: drops and counts the lines that cannot be written.
 //! - [`recent_log`]: the latest log lines, in memory.
@@ -43,6 +44,7 @@ pub mod health;
 pub mod http;
 pub mod io_flusher;
 pub mod listen;
+pub mod machine;
 pub mod open_files;
 pub mod panics;
 mod process_metrics;

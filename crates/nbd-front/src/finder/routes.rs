@@ -57,6 +57,8 @@ pub struct View {
     pub members: Vec<MemberAddress>,
     /// The node knows that no volume of the shard has or can get `@` in its name.
     pub excludes_at_names: bool,
+    /// The node runs on the machine of this process.
+    pub is_on_this_machine: bool,
 }
 
 /// The contacts of one shard, and the route derived from their views.
@@ -136,12 +138,23 @@ impl Routes {
 
     /// The nodes with an open stream. Followers campaign in this order: by their replica ids.
     pub(super) fn candidates(&self) -> Vec<Callee> {
-        let candidates = self.open().filter_map(|(_, view)| {
+        let callee = |it: MemberAddress| Callee { address: it.grpc, node: Some(it.node) };
+        self.open_members(|_| true).into_iter().map(callee).collect()
+    }
+
+    /// The members with an open stream that run on the machine of this process.
+    pub(super) fn on_this_machine(&self) -> Vec<MemberAddress> {
+        self.open_members(|view| view.is_on_this_machine && self.is_current(view.term))
+    }
+
+    /// Each member comes once, with the gRPC address at which this process reaches it.
+    fn open_members(&self, is_wanted: impl Fn(&View) -> bool) -> Vec<MemberAddress> {
+        let members = self.open().filter(|(_, view)| is_wanted(view)).filter_map(|(_, view)| {
             let own = view.members.iter().find(|member| Some(member.replica) == view.replica)?;
-            let address = self.address_of(own.replica)?.to_owned();
-            Some((own.replica, Callee { address, node: Some(own.node.clone()) }))
+            let grpc = self.address_of(own.replica)?.to_owned();
+            Some((own.replica, MemberAddress { grpc, ..own.clone() }))
         });
-        candidates.collect::<BTreeMap<_, _>>().into_values().collect()
+        members.collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// The addresses to keep streams open from.

@@ -151,7 +151,8 @@ async fn a_watcher_gets_the_current_view_and_every_change() {
     let mut views = fixture.watch("demo", 0).await.unwrap();
     let alone = at(1, "alone", "127.0.0.1:22", "127.0.0.1:11");
     let members = vec![v1::ShardMember { at: Some(alone), voter: true }];
-    let unknown = v1::ShardView { replica: 1, term: 0, members, ..Default::default() };
+    let machine = nbd_service::machine::id();
+    let unknown = v1::ShardView { replica: 1, term: 0, members, machine, ..Default::default() };
     assert_eq!(next(&mut views).await, unknown, "at the address that is configured by now");
 
     fixture.route.send_replace(route(4, 2, false));

@@ -24,6 +24,7 @@ pub(crate) fn view(n: u64, term: u64, leader: Option<u64>) -> View {
         serving: leader == Some(n),
         members,
         excludes_at_names: false,
+        is_on_this_machine: false,
     }
 }
 
@@ -411,4 +412,14 @@ fn only_a_leader_takes_back_that_no_name_has_an_at_sign() {
     assert!(routes.excludes_at_names(), "a voter has said so, and the shard is down");
     routes.record_view(&address(2), view(2, 3, Some(2)));
     assert!(!routes.excludes_at_names());
+}
+
+#[test]
+fn a_member_on_this_machine_counts_while_it_answers() {
+    let mut routes = Routes::new([address(1), address(2)]);
+    routes.record_view(&address(1), view(1, 2, Some(1)));
+    routes.record_view(&address(2), View { is_on_this_machine: true, ..view(2, 2, Some(1)) });
+    assert_eq!(routes.on_this_machine(), [member(2)]);
+    routes.lost(&address(2));
+    assert!(routes.on_this_machine().is_empty());
 }

@@ -121,6 +121,7 @@ impl Watcher {
             serving: route.serving,
             members: members(&reader.membership(), &replicas),
             excludes_at_names: reader.excludes_at_names(),
+            machine: nbd_service::machine::id(),
         }
     }
 }
