@@ -1,6 +1,6 @@
 //! Finds a server that can serve the volume, and opens the device's session there.
 //!
-//! The servers race to answer `NBD_OPT_INFO`, which changes nothing. Only the winner gets
+//! Several servers may answer `NBD_OPT_INFO`, which changes nothing. Only the chosen one gets
 //! `NBD_OPT_GO`, because each new session of a writer ends the one before.
 
 use std::io;
@@ -11,18 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_ca::Addresses;
-use nbd_client::{ConnectError, Negotiation};
+use nbd_client::{Answer, Candidate, ConnectError, Negotiation, Preference, Turn};
 use nbd_model::writer::{Place, WriterMode};
 use nbd_net::Connector;
-use nbd_net::connect::ATTEMPT_DELAY;
 use nbd_proto::constants::option_reply::{ERR_INVALID, ERR_POLICY, ERR_UNKNOWN, ERR_UNSUP};
 use nbd_proto::{ExportName, RemoteExport, ReplyStyle, encode_disconnect};
 use nbd_tls::{Stream, Tls};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::limits::{ATTACH_TIMEOUT, DESCRIBE_TIMEOUT, STALL_TIMEOUT};
 use crate::record::Link;
@@ -50,6 +48,9 @@ pub struct Target {
     /// Only the first session names it. A resumed writer keeps its place and its permission.
     #[serde(default)]
     pub migration: Migration,
+    /// How each connection chooses among the servers.
+    #[serde(default)]
+    pub preference: Preference,
 }
 
 /// The part that a writer has in a live migration.
@@ -87,7 +88,7 @@ pub enum DialError {
     /// The server or the shard's format level is too old for writer IDs.
     #[error("{0}")]
     Unsupported(String),
-    /// The volume name or the TLS directory is not usable.
+    /// The volume name, a setting or the TLS directory is not usable.
     #[error("{0}")]
     Invalid(String),
     /// Another attempt may succeed.
@@ -153,17 +154,18 @@ impl Target {
         if self.follows_cluster {
             other.servers.clone_from(&self.servers);
         }
+        other.preference.clone_from(&self.preference);
         *self == other
     }
 
-    /// Opens a session. The server `avoid` is the last to be tried.
+    /// Opens a session at the nearest server. `avoid` is asked only while no other answers.
     pub(crate) async fn dial(
         &self,
         claim: Claim,
         avoid: Option<&str>,
         socket_timeout: Duration,
     ) -> Result<Session, DialError> {
-        let offer = self.race(claim, avoid, socket_timeout).await?;
+        let offer = self.race(claim, &self.preference, avoid, socket_timeout).await?;
         let Offer { negotiation, link, with_branch, .. } = offer;
         let has_branch = with_branch.is_some();
         let name = with_branch.map_or_else(|| self.export(claim), Ok)?;
@@ -184,7 +186,7 @@ impl Target {
     /// # Errors
     /// No server describes the volume.
     pub async fn size(&self) -> Result<u64, DialError> {
-        let offer = self.race(Claim::Resume, None, STALL_TIMEOUT).await?;
+        let offer = self.race(Claim::Resume, &Preference::IN_ORDER, None, STALL_TIMEOUT).await?;
         offer.negotiation.abort().await;
         Ok(offer.export.size)
     }
@@ -202,7 +204,7 @@ impl Target {
     /// # Errors
     /// No server describes the volume.
     pub async fn place(&self) -> Result<Place, DialError> {
-        let offer = self.race(Claim::Place, None, STALL_TIMEOUT).await?;
+        let offer = self.race(Claim::Place, &Preference::IN_ORDER, None, STALL_TIMEOUT).await?;
         offer.negotiation.abort().await;
         let text = offer.export.description.as_deref();
         let known = [Place::Last, Place::Followed, Place::Released, Place::TakenOver];
@@ -227,35 +229,22 @@ impl Target {
     async fn race(
         &self,
         claim: Claim,
+        preference: &Preference,
         avoid: Option<&str>,
         socket_timeout: Duration,
     ) -> Result<Offer, DialError> {
         let tls = self.tls.as_deref().map(Tls::open_client).transpose();
         let tls = tls.map_err(|error| DialError::Invalid(error.to_string()))?;
         let race = Arc::new(Race { target: self.clone(), claim, tls, socket_timeout });
-        let mut servers = self.current_servers();
-        servers.sort_by_key(|server| Some(server.as_str()) == avoid);
-        let mut servers = servers.into_iter();
-        let mut attempts = JoinSet::new();
-        let (mut failure, mut is_unknown) = (None, false);
-        loop {
-            if let Some(server) = servers.next() {
-                attempts.spawn(Arc::clone(&race).ask_server(server));
-            }
-            let ended = tokio::select! {
-                ended = attempts.join_next() => ended,
-                () = sleep(ATTEMPT_DELAY), if servers.len() > 0 => continue,
-            };
-            match ended.map(|ended| ended.expect("attempts do not panic")) {
-                None => return Err(DialError::of_race(failure, is_unknown)),
-                Some(Ok(offer)) => return Ok(offer),
-                Some(Err(error @ DialError::Refused(_))) => return Err(error),
-                Some(Err(DialError::NoVolume)) => is_unknown = true,
-                // A server that answered says more than one that is down.
-                Some(Err(_)) if matches!(failure, Some(DialError::Unsupported(_))) => {}
-                Some(Err(error)) => failure = Some(error),
-            }
-        }
+        let candidate = |address: String| Candidate {
+            turn: if Some(address.as_str()) == avoid { Turn::Fallback } else { Turn::Normal },
+            address,
+        };
+        let local = preference.local_server.clone().filter(|it| Some(it.as_str()) != avoid);
+        let local = local.map(|address| Candidate { address, turn: Turn::Optional });
+        let servers = self.current_servers().into_iter().map(candidate).chain(local).collect();
+        let ask = |server: String| Arc::clone(&race).ask_server(server);
+        preference.choose(servers, ask, DialError::is_refusal).await.map_err(DialError::of_race)
     }
 
     fn export(&self, claim: Claim) -> Result<ExportName, DialError> {
@@ -270,7 +259,7 @@ impl Target {
 }
 
 impl Race {
-    async fn ask_server(self: Arc<Self>, server: String) -> Result<Offer, DialError> {
+    async fn ask_server(self: Arc<Self>, server: String) -> Result<Answer<Offer>, DialError> {
         // A stale address may belong to another cluster, and NBD cannot detect that.
         let connector = Connector::fresh_only();
         let ask = |address| Arc::clone(&self).ask_address(server.clone(), address);
@@ -283,15 +272,19 @@ impl Race {
         self: Arc<Self>,
         server: String,
         address: SocketAddr,
-    ) -> Result<Offer, DialError> {
+    ) -> Result<Answer<Offer>, DialError> {
+        let started_at = Instant::now();
         let stream = TcpStream::connect(address).await?;
+        let round_trip = started_at.elapsed();
         tcp::set_options(&stream, self.socket_timeout)?;
         let socket = SocketId::of(&stream)?;
         let mut negotiation = Negotiation::new(stream, &server, self.tls.clone());
         match self.describe(&mut negotiation, &self.target.export(self.claim)?).await {
             Ok(export) => {
                 let with_branch = self.export_with_branch(&mut negotiation).await?;
-                Ok(Offer { negotiation, export, link: Link { server, socket }, with_branch })
+                let (link, locality) = (Link { server, socket }, export.locality);
+                let value = Offer { negotiation, export, link, with_branch };
+                Ok(Answer { value, locality, round_trip })
             }
             Err(DialError::NoVolume) => Err(self.why_unknown(&mut negotiation).await),
             Err(error) => Err(error),
@@ -361,9 +354,23 @@ impl Session {
 }
 
 impl DialError {
+    const fn is_refusal(&self) -> bool {
+        matches!(self, Self::Refused(_))
+    }
+
     /// The result of a race without a winner. A missing volume ends a device, so all servers must
     /// agree on it: a replica also answers so for the volumes of shards that it does not host.
-    fn of_race(failure: Option<Self>, is_unknown: bool) -> Self {
+    fn of_race(errors: Vec<Self>) -> Self {
+        let (mut failure, mut is_unknown) = (None, false);
+        for error in errors {
+            match error {
+                Self::Refused(_) => return error,
+                Self::NoVolume => is_unknown = true,
+                // A server that answered says more than one that is down.
+                _ if matches!(failure, Some(Self::Unsupported(_))) => {}
+                _ => failure = Some(error),
+            }
+        }
         match (failure, is_unknown) {
             (None, true) => Self::NoVolume,
             (None, false) => Self::Invalid("no server is given".to_owned()),

@@ -51,6 +51,7 @@ pub use dial::{DialError, Migration, Session, Target};
 pub use driver::local::LocalDevice;
 pub use error::Error;
 pub use machine::{AttachOptions, Growth, Listed, Machine, State};
+pub use nbd_client::Preference;
 pub use program::Args;
 pub use record::STATE_DIRECTORY;
 pub use writer_file::WriterFile;

@@ -56,6 +56,7 @@ impl Fixture {
             snapshot: None,
             servers: servers.iter().map(|server| server.address.clone()).collect(),
             follows_cluster: false,
+            preference: crate::Preference::default(),
             migration: Migration::Off,
             tls: None,
         };
@@ -505,4 +506,23 @@ async fn only_a_device_without_chosen_servers_follows_the_learnt_addresses() {
     let servers = following.current_servers();
     assert_eq!(servers, [kept, new]);
     assert!(following.is_same(Target { servers, ..following.clone() }));
+}
+
+#[tokio::test]
+async fn each_connection_prefers_the_own_machine_unless_it_was_just_lost() {
+    let (mut fixture, own) = (Fixture::new(), Server::start());
+    fixture.answer(Answer::OnMachine(0));
+    own.answer(Answer::OnMachine(nbd_service::machine::id()));
+    fixture.target.preference.wait = Duration::from_secs(60).into();
+    fixture.target.preference.local_server = Some(own.address.clone());
+    fixture.attach().await.unwrap();
+    let _manager = fixture.manage(SETTINGS).await;
+    let sessions = || (own.sessions().len(), fixture.sessions().len());
+    assert_eq!(sessions(), (1, 0));
+    for (sockets, expected) in [(2, (1, 1)), (3, (2, 1))] {
+        own.close_sessions();
+        fixture.cut();
+        fixture.wait_for_sockets(sockets).await;
+        assert_eq!(sessions(), expected);
+    }
 }

@@ -97,7 +97,7 @@ impl Connection {
             replies: options.replies,
             allocation_context: true,
             // A client that requests the block size must obey it, so do not request it.
-            info: InfoRequests { name: false, description: false, block_size: false },
+            info: InfoRequests::default(),
         };
         let open = async {
             match address {
@@ -480,8 +480,14 @@ mod tests {
         let (client, server) = tokio::io::duplex(64);
         let (reader, writer) = tokio::io::split(client);
         let flags = TransmissionFlags::SEND_FLUSH;
-        let export =
-            RemoteExport { size: 4096, flags, name: None, description: None, block_size: None };
+        let export = RemoteExport {
+            size: 4096,
+            flags,
+            name: None,
+            description: None,
+            block_size: None,
+            locality: None,
+        };
         let attached = Attached { export, replies: ReplyStyle::Simple, allocation_context: None };
         let connection =
             Connection::start(reader, writer, BytesMut::new(), attached, &Options::default());

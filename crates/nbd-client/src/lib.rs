@@ -14,6 +14,7 @@
 //! socket is congested, at most [`limits::REQUESTS_WAITING_MAX`] further requests are queued.
 
 mod address;
+mod choice;
 mod connection;
 pub mod content;
 mod error;
@@ -23,8 +24,9 @@ mod negotiation;
 mod start_tls;
 
 pub use address::Address;
+pub use choice::{Answer, Candidate, InvalidPreference, Preference, Turn};
 pub use connection::{Connection, Options};
 pub use error::{ConnectError, ConnectionLost, Error};
-pub use listing::{canonical_name, describe, lacks_export};
+pub use listing::{canonical_name, describe, lacks_export, locate};
 pub use negotiation::Negotiation;
 pub use start_tls::begin_handshake;

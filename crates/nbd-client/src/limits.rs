@@ -18,3 +18,17 @@ pub(crate) const INPUT_BYTES: usize = 64 * 1024;
 
 /// Maximum number of buffers in one vectored write.
 pub(crate) const WRITE_SLICES_MAX: usize = 32;
+
+/// How long a client waits for a nearer server, once it has one. A healthy server answers within
+/// milliseconds. A silent one adds this time to a reconnect.
+pub(crate) const NEAREST_WAIT: Duration = Duration::from_millis(100);
+
+/// The wait grows by this many round trips. An answer needs five with TLS, and the server asks the
+/// leader up to six times.
+pub(crate) const ANSWER_ROUND_TRIPS: u32 = 12;
+
+/// A longer time to connect means a lost packet rather than a distant server.
+pub(crate) const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
+
+/// The servers that a client compares at once. Many devices can reconnect at the same moment.
+pub(crate) const QUESTIONS_MAX: usize = 8;

@@ -1,5 +1,6 @@
 //! Checks whether a server has an export, and under which name, without attaching.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -9,8 +10,10 @@ use nbd_proto::option::InfoRequests;
 use nbd_proto::{ClientEvent, ClientGoal, ClientOptions, ExportName, RemoteExport, ReplyStyle};
 use nbd_tls::Tls;
 use tokio::io::AsyncReadExt as _;
-use tokio::time::timeout;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
 
+use crate::choice::Answer;
 use crate::error::ConnectError;
 use crate::limits::INPUT_BYTES;
 use crate::negotiation::Negotiation;
@@ -55,12 +58,30 @@ pub async fn describe(
     export: &ExportName,
     max: Duration,
 ) -> Result<RemoteExport, ConnectError> {
+    Ok(locate(address, tls, export, max).await?.value)
+}
+
+/// Like [`describe`], for a client that compares servers.
+///
+/// # Errors
+/// The server does not answer within `max`, or refuses the export.
+pub async fn locate(
+    address: &str,
+    tls: Option<&Tls>,
+    export: &ExportName,
+    max: Duration,
+) -> Result<Answer<RemoteExport>, ConnectError> {
+    let connect = |address: SocketAddr| async move {
+        let started_at = Instant::now();
+        TcpStream::connect(address).await.map(|tcp| (tcp, started_at.elapsed()))
+    };
     let describe = async {
-        let tcp = Connector::fresh_only().connect(address).await?;
+        let (tcp, round_trip) = Connector::fresh_only().reach(address, connect).await?;
+        tcp.set_nodelay(true)?;
         let mut negotiation = Negotiation::new(tcp, address, tls.cloned());
         let described = negotiation.describe(export).await;
         negotiation.abort().await;
-        described
+        described.map(|value| Answer { locality: value.locality, value, round_trip })
     };
     timeout(max, describe).await.map_err(|_| ConnectError::TimedOut(max))?
 }
@@ -79,7 +100,7 @@ async fn query(
         goal: ClientGoal::Info,
         replies: ReplyStyle::Simple,
         allocation_context: false,
-        info: InfoRequests { name: false, description: false, block_size: false },
+        info: InfoRequests::default(),
     };
     let (mut stream, mut handshake) = begin_handshake(tcp, address, tls, options).await?;
     let (mut described, mut may_have) = (false, false);

@@ -33,8 +33,8 @@ impl Negotiation {
         Self(Some(State::New { tcp, address: address.to_owned(), tls }))
     }
 
-    /// Sends `NBD_OPT_INFO`, and asks for the canonical name and the description. Attaches and
-    /// creates nothing.
+    /// Sends `NBD_OPT_INFO`, and asks for the canonical name, the description and the locality.
+    /// Attaches and creates nothing.
     ///
     /// # Errors
     /// The connection fails, or the server refuses or violates the protocol.
@@ -82,7 +82,12 @@ impl Negotiation {
                     goal,
                     replies: ReplyStyle::Simple,
                     allocation_context: false,
-                    info: InfoRequests { name: true, description: true, block_size: false },
+                    info: InfoRequests {
+                        name: true,
+                        description: true,
+                        block_size: false,
+                        locality: true,
+                    },
                 };
                 begin_handshake(tcp, &address, tls.as_ref(), options).await?
             }

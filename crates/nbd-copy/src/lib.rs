@@ -96,6 +96,7 @@ pub use self::progress::{Call, Progress, Reporter};
 pub use self::qemu::{Launcher, find_program};
 pub use self::rate::RateLimit;
 pub use self::servers::NbdServers;
+pub use nbd_client::Preference;
 
 /// The only format that does not need qemu.
 pub const RAW: &str = "raw";

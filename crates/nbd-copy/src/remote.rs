@@ -139,10 +139,11 @@ impl RemoteConfig {
     async fn tie_shared_writer(&mut self) {
         let suffix = self.export.as_str().strip_prefix(&self.name).unwrap_or_default();
         let is_snapshot = self.known.as_ref().is_some_and(VolumeRef::is_snapshot);
+        let timeout = options(self).connect_timeout;
         if let Location::Cluster(servers) = &mut self.address
             && !(is_snapshot || suffix == "@ro" || suffix.starts_with("@single:"))
         {
-            servers.keep_one().await;
+            servers.keep_one(&self.export, timeout).await;
         }
     }
 
@@ -158,7 +159,7 @@ impl RemoteConfig {
         if servers.has_several() && !in_outage {
             options.stall_timeout = options.stall_timeout.min(STALL_TIMEOUT_WITH_SPARE);
         }
-        let server = servers.pick().await;
+        let server = servers.nearest(&self.export, options.connect_timeout).await;
         let opened = self.connect_at(server.to_string(), server != servers.first(), &options).await;
         opened.inspect_err(|_| servers.pass_over(&server.to_string()))
     }

@@ -11,6 +11,7 @@
 //! - [`remote`]: attachments over relays ([`nbd_relay`]). A [`LocalReplica`] provides local ones.
 //! - [`served`]: the clients of all shards. [`splits`]: follows a volume to another one.
 //! - [`spare_relays`]: relays that are opened during an election.
+//! - [`locality`]: how near this process is to the leader.
 //! - [`status`]: a session's current leader, failovers and stalls.
 //! - [`wire`]: the gRPC calls. [`links`]: their connections.
 //!
@@ -19,6 +20,7 @@
 //! deadlock.
 
 mod links;
+mod locality;
 mod remote;
 mod served;
 mod session;

@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nbd_attach::{
-    AttachOptions, Device, DialError, Listed, Machine, Migration, STATE_DIRECTORY, SYS_BLOCK,
-    State, Target, WriterId,
+    AttachOptions, Device, DialError, Listed, Machine, Migration, Preference, STATE_DIRECTORY,
+    SYS_BLOCK, State, Target, WriterId,
 };
 use nbd_service::HostPort;
 use parking_lot::Mutex;
@@ -191,6 +191,7 @@ impl Mounter {
         if volume.contains('@') {
             return Err(DialError::Invalid("a volume's name must not contain @".to_owned()).into());
         }
+        let preference = Preference::from_env().map_err(|it| DialError::Invalid(it.to_string()))?;
         let follows_cluster = self.servers.is_empty();
         Ok(Target {
             volume: volume.to_owned(),
@@ -203,6 +204,7 @@ impl Mounter {
                 self.servers.clone()
             },
             follows_cluster,
+            preference,
             tls: self.tls.clone(),
             migration: Migration::Off,
         })

@@ -272,6 +272,8 @@ pub mod info {
     pub const DESCRIPTION: u16 = 2;
     /// Minimum block size, preferred block size and maximum payload size.
     pub const BLOCK_SIZE: u16 = 3;
+    /// Where the server runs. Not in the specification, which makes servers ignore unknown types.
+    pub const LOCALITY: u16 = 0xcb00;
 }
 
 /// Request types ("Request types").

@@ -335,8 +335,14 @@ mod tests {
 
     fn exchange(replies: ReplyStyle) -> (Exchange, ReplyEncoder) {
         let flags = TransmissionFlags::HAS_FLAGS;
-        let export =
-            RemoteExport { size: 1 << 20, flags, name: None, description: None, block_size: None };
+        let export = RemoteExport {
+            size: 1 << 20,
+            flags,
+            name: None,
+            description: None,
+            block_size: None,
+            locality: None,
+        };
         let attached = Attached { export, replies, allocation_context: Some(CONTEXT) };
         let name = "v".parse().unwrap();
         let info = ExportInfo { name, description: String::new(), size: 1 << 20, read_only: false };

@@ -102,7 +102,7 @@ pub fn client(data: &[u8]) {
         goal: goals[usize::from(settings >> 2 & 3)],
         replies: style(settings),
         allocation_context: settings & 16 != 0,
-        info: InfoRequests { name: asked, description: asked, block_size: asked },
+        info: InfoRequests { name: asked, description: asked, block_size: asked, locality: asked },
     };
     let at_once = drive_client(&options, stream, stream.len().max(1));
     for piece in [1, 7] {

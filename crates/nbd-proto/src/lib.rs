@@ -38,6 +38,7 @@ mod error;
 mod exchange;
 mod export;
 mod handshake;
+mod locality;
 mod reply;
 mod reply_decoder;
 mod request;
@@ -60,6 +61,7 @@ pub use handshake::client::{
     Attached, BlockSize, ClientEvent, ClientGoal, ClientHandshake, ClientOptions, RemoteExport,
 };
 pub use handshake::server::{HandshakeEvent, ResolvePurpose, ServerHandshake, TlsOffer};
+pub use locality::{Distance, Locality};
 pub use reply::{Extent, ReplyEncoder};
 pub use reply_decoder::{PendingRead, ReplyDecoder, ReplyEvent};
 pub use request::{

@@ -59,6 +59,8 @@ pub struct InfoRequests {
     pub description: bool,
     /// `NBD_INFO_BLOCK_SIZE`.
     pub block_size: bool,
+    /// The server's [`Locality`](crate::Locality).
+    pub locality: bool,
 }
 
 impl InfoOption {
@@ -68,6 +70,7 @@ impl InfoOption {
             (self.requests.name, info::NAME),
             (self.requests.description, info::DESCRIPTION),
             (self.requests.block_size, info::BLOCK_SIZE),
+            (self.requests.locality, info::LOCALITY),
         ];
         let mut out = BytesMut::new();
         put_prefixed(&mut out, self.name.as_bytes());
@@ -88,6 +91,7 @@ impl InfoOption {
                 info::NAME => requests.name = true,
                 info::DESCRIPTION => requests.description = true,
                 info::BLOCK_SIZE => requests.block_size = true,
+                info::LOCALITY => requests.locality = true,
                 _ => {}
             }
         }

@@ -77,7 +77,7 @@ impl CopyFlags {
         let nbd = self.servers(api_flags)?;
         let settings = Settings::load(&NbdServer::complete(&nbd, api_flags)?)?;
         let options = CopyOptions {
-            nbd: NbdServer::all(&nbd, settings.tls.as_deref()),
+            nbd: NbdServer::all(&nbd, settings.tls.as_deref())?,
             certificates: nbd_address::certificates(&settings)?,
             read_limit,
             verify: self.verify,

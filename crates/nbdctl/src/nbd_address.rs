@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use nbd_api_client::Server;
+use nbd_attach::Preference;
 use nbd_copy::NbdServers;
 use nbd_copy::volume_ref::TLS_HINT;
 use nbd_service::HostPort;
@@ -82,11 +83,11 @@ impl NbdServer {
     }
 
     /// The servers of a list from `--nbd` or [`Self::configured`].
-    pub(crate) fn all(list: &[Self], tls: Option<&Path>) -> NbdServers {
+    pub(crate) fn all(list: &[Self], tls: Option<&Path>) -> Result<NbdServers, Failure> {
         // The command reports an unusable directory when it needs it.
         let tls = tls.and_then(|dir| open_tls(dir).ok());
         let servers = NbdServers::new(list.iter().map(|it| it.address.clone()));
-        servers.expect("the list is never empty").verified_by(tls)
+        Ok(servers.expect("the list is never empty").verified_by(tls).chosen_by(preference()?))
     }
 
     pub(crate) const fn requires_tls(&self) -> bool {
@@ -130,6 +131,11 @@ impl fmt::Display for NbdServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.address.fmt(f)
     }
+}
+
+/// How devices and copies choose among several servers.
+pub(crate) fn preference() -> Result<Preference, Failure> {
+    Preference::from_env().map_err(|error| Failure::usage(error.to_string()))
 }
 
 /// Runs a short exchange with NBD servers, for a command that has no runtime.

@@ -138,7 +138,7 @@ fn begin(
         goal: options.goal,
         replies: options.replies,
         allocation_context: options.allocation_context,
-        info: InfoRequests { name: true, description: true, block_size: true },
+        info: InfoRequests { name: true, description: true, block_size: true, locality: false },
     };
     let mut handshake = ClientHandshake::new(requested);
     let Some(tls) = &options.tls else { return Ok((ClientStream::Plain(stream), handshake)) };

@@ -310,6 +310,11 @@ impl ServerProcess {
         self.arguments.push(argument.to_owned());
     }
 
+    /// Sets a variable for the next start.
+    pub fn set_environment(&mut self, name: &str, value: &str) {
+        self.environment.push((name.to_owned(), value.to_owned()));
+    }
+
     /// Removes a flag for the next start: `--tls`.
     pub fn remove_argument(&mut self, flag: &str) {
         self.arguments.retain(|old| old.split('=').next() != Some(flag));

@@ -38,6 +38,9 @@ pub(super) struct Task {
     check: watch::Receiver<Instant>,
     /// Until then, each tick checks the connection.
     suspect_until: Instant,
+    /// Whether a lost connection counts against its server. One with TLS also ends when the device
+    /// manager restarts, and the device should then return to the nearest server.
+    avoids_previous: bool,
     watchdog: Watchdog,
     probe: Probe,
     /// `Patient` only if the kernel is known to be in this mode.
@@ -72,6 +75,7 @@ impl Task {
             machine,
             settings,
             device,
+            avoids_previous: record.target.tls.is_none(),
             record,
             check,
             suspect_until: Instant::now(),
@@ -174,6 +178,7 @@ impl Task {
         }
         let server = self.record.link.as_ref().map(|link| link.server.as_str());
         info!(server, after = ?lost_at.elapsed(), "connected");
+        self.avoids_previous = true;
         self.watchdog.restart();
         self.relax().await;
         self.suspect_until = Instant::now() + SUSPICION;
@@ -185,7 +190,8 @@ impl Task {
     /// The inner error is the reason for another attempt.
     async fn try_reconnect(&mut self) -> Result<Result<(), String>, End> {
         let Record { target, link, .. } = &self.record;
-        let previous = link.as_ref().map(|link| link.server.as_str());
+        let previous =
+            link.as_ref().filter(|_| self.avoids_previous).map(|link| link.server.as_str());
         let session = match target.dial(Claim::Resume, previous, self.watchdog.timeout()).await {
             Ok(session) => session,
             Err(DialError::Refused(reason)) if reason == TAKEN_OVER => {

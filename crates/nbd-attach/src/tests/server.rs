@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use nbd_model::writer::TAKEN_OVER;
 use nbd_proto::constants::option_reply::{ACK, ERR_PLATFORM, ERR_POLICY, ERR_UNKNOWN, INFO};
-use nbd_proto::constants::{OPTION_REPLY_MAGIC, option};
+use nbd_proto::constants::{OPTION_REPLY_MAGIC, info, option};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -16,6 +16,8 @@ use super::SIZE;
 pub(super) enum Answer {
     /// Offers the volume with this size.
     Serve(u64),
+    /// Offers the volume on the machine with this number.
+    OnMachine(u64),
     /// Offers an export with this description.
     Snapshot(&'static str),
     /// Reports this branch. With `None`, it knows all suffixes except the one that asks for it.
@@ -117,7 +119,7 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
         let offer = match answer {
             Answer::Serve(size) => Ok(("vol", size)),
             Answer::Branch(None) if wants_branch => Err(ERR_UNKNOWN),
-            Answer::Snapshot(_) | Answer::Branch(_) => Ok(("vol", SIZE)),
+            Answer::Snapshot(_) | Answer::Branch(_) | Answer::OnMachine(_) => Ok(("vol", SIZE)),
             Answer::OneWriter | Answer::OnlyResumes | Answer::Held if asked == option::INFO => {
                 Ok(("vol", SIZE))
             }
@@ -139,11 +141,19 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
             Answer::Branch(_) => "what a user has written",
             _ => "",
         };
+        let locality = match answer {
+            Answer::OnMachine(machine) => {
+                let numbers = [1, machine, 0].map(u64::to_be_bytes).concat();
+                reply(asked, INFO, &[&info::LOCALITY.to_be_bytes()[..], &numbers, &[0, 0]].concat())
+            }
+            _ => Vec::new(),
+        };
         let replies = match offer {
             Ok((canonical, size)) => [
                 reply(asked, INFO, &[&[0, 0], &size.to_be_bytes()[..], &[0, 1]].concat()),
                 reply(asked, INFO, &[&[0, 1], canonical.as_bytes()].concat()),
                 reply(asked, INFO, &[&[0, 2], description.as_bytes()].concat()),
+                locality,
                 reply(asked, ACK, &[]),
             ]
             .concat(),

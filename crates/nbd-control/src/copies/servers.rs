@@ -2,7 +2,7 @@
 
 use nbd_api::ClusterAddresses;
 use nbd_ca::Role;
-use nbd_copy::NbdServers;
+use nbd_copy::{NbdServers, Preference};
 use nbd_service::{ClusterConfig, HostPort};
 use nbd_tls::{Mode, Tls};
 
@@ -11,8 +11,8 @@ use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 
-/// The servers, and the certificates if they speak TLS. A copy uses the first that answers. Nodes
-/// come last, because a shard can move away from them.
+/// The servers, and the certificates if they speak TLS. A copy uses the nearest server of `--nbd`,
+/// or else the nearest load balancer. Nodes come last, because a shard can move away from them.
 pub(super) async fn find(api: &Api) -> Result<(NbdServers, Option<Tls>), ErrorResponse> {
     let ClusterAddresses { nbd, requires_tls, .. } = balancers(api).await;
     let tls = api.tls.clone().filter(|tls| {
@@ -24,6 +24,8 @@ pub(super) async fn find(api: &Api) -> Result<(NbdServers, Option<Tls>), ErrorRe
     if tls.is_some() || !requires_tls {
         addresses.extend(nbd.iter().filter_map(|address| address.parse::<HostPort>().ok()));
     }
+    let preferred =
+        if api.nbd_servers.is_empty() { addresses.len() } else { api.nbd_servers.len() };
     addresses.extend(nodes_with_all_shards(&api.cluster.config()));
     let advice = if requires_tls && tls.is_none() {
         "the load balancers require TLS: start the control API with --tls"
@@ -31,6 +33,9 @@ pub(super) async fn find(api: &Api) -> Result<(NbdServers, Option<Tls>), ErrorRe
         "no load balancer runs: start one, or name it with --nbd of the control API"
     };
     let servers = NbdServers::new(addresses).ok_or_else(|| ErrorResponse::unavailable(advice))?;
+    let preference =
+        Preference::from_env().map_err(|it| ErrorResponse::unavailable(it.to_string()))?;
+    let servers = servers.with_fallbacks_from(preferred).chosen_by(preference);
     Ok((servers.verified_by(tls.clone()), tls))
 }
 

@@ -326,6 +326,7 @@ async fn resolve(
     }
     // Two connections could get different rounds of a standby.
     handshake.offer_multi_conn(!target.is_single() && !is_round);
+    handshake.offer_locality(found.is_some().then(|| front.shards.locality(&shard)));
     let id = found.as_ref().map(|export| export.id);
     let mut standing = open::standing(&shard, &target, id).await?;
     if target.mode == WriterMode::Place {

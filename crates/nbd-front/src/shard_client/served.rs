@@ -98,6 +98,21 @@ impl ServedShards {
         &self.0.live
     }
 
+    /// A node knows only of itself.
+    pub(super) fn nodes_on_this_machine(&self) -> BTreeSet<NodeName> {
+        let mut nodes = BTreeSet::new();
+        match self.0.others.get() {
+            Some((Discovery::Balancer(finder), _)) => {
+                for status in finder.statuses() {
+                    nodes.extend(status.borrow().on_this_machine.iter().map(|it| it.node.clone()));
+                }
+            }
+            Some((Discovery::Node(node, _), _)) => nodes.extend([node.clone()]),
+            None => {}
+        }
+        nodes
+    }
+
     /// The client of a shard to which new clients may attach.
     pub(crate) fn get(&self, shard: ShardId) -> Option<ShardClient> {
         self.serves(&self.cluster().current(), shard).then(|| self.reach(shard))?

@@ -21,6 +21,7 @@ use crate::constants::{
 use crate::error::ClientHandshakeError;
 use crate::export::{ExportName, ReplyStyle};
 use crate::limits::{ERROR_TEXT_BYTES_MAX, EXPORT_BYTES_MAX, OPTION_REPLY_BYTES_MAX};
+use crate::locality::Locality;
 use crate::option::{InfoOption, InfoRequests, MetaContextOption, encode_option};
 use crate::wire::Reader;
 
@@ -113,6 +114,8 @@ pub struct RemoteExport {
     pub description: Option<String>,
     /// The size constraints, if the server sent them.
     pub block_size: Option<BlockSize>,
+    /// Where the server runs, if it has sent that.
+    pub locality: Option<Locality>,
 }
 
 /// A server's size constraints, in bytes, as it sent them.
@@ -171,6 +174,7 @@ struct PartialExport {
     name: Option<ExportName>,
     description: Option<String>,
     block_size: Option<BlockSize>,
+    locality: Option<Locality>,
 }
 
 enum Step {
@@ -553,6 +557,11 @@ impl ClientHandshake {
                 self.export.block_size = reader.is_empty().then_some(block_size);
                 self.export.block_size.map(|_| ())
             }
+            info::LOCALITY => {
+                // Another product may use this number, so other content is no error.
+                self.export.locality = Locality::decode(reader);
+                Some(())
+            }
             _ => Some(()),
         }
     }
@@ -565,12 +574,12 @@ impl ClientHandshake {
     }
 
     fn take_export(&mut self) -> Result<RemoteExport, ClientHandshakeError> {
-        let PartialExport { size_and_flags, name, description, block_size } =
+        let PartialExport { size_and_flags, name, description, block_size, locality } =
             std::mem::take(&mut self.export);
         let (size, flags) = size_and_flags.ok_or(ClientHandshakeError::MissingExportInfo)?;
         if size > EXPORT_BYTES_MAX {
             return Err(ClientHandshakeError::ExportTooLarge { size });
         }
-        Ok(RemoteExport { size, flags, name, description, block_size })
+        Ok(RemoteExport { size, flags, name, description, block_size, locality })
     }
 }

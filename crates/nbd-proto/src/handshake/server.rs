@@ -31,6 +31,7 @@ use crate::limits::{
     EXPORT_NAME_BYTES_MAX, LIST_DESCRIPTION_BYTES_MAX, LIST_REPLY_BYTES_MAX, OPTION_BYTES_MAX,
     OPTION_SKIP_BYTES_MAX, OPTIONS_MAX, OPTIONS_PER_EXPORT, REQUEST_PAYLOAD_BYTES_MAX, clip,
 };
+use crate::locality::Locality;
 use crate::option::{
     InfoOption, InfoRequests, MetaContextOption, OptionDataError, encode_option_reply,
 };
@@ -61,6 +62,8 @@ pub struct ServerHandshake {
     no_zeroes: bool,
     /// Whether answers offer `CAN_MULTI_CONN`.
     multi_conn: bool,
+    /// What answers say about this server, on request.
+    locality: Option<Locality>,
     /// The negotiated style, which is never downgraded. With simple replies, `selection` is `None`.
     replies: ReplyStyle,
     /// Export for which `base:allocation` is selected, by the name the client used.
@@ -182,6 +185,7 @@ impl ServerHandshake {
             fixed: false,
             no_zeroes: false,
             multi_conn: true,
+            locality: None,
             replies: ReplyStyle::Simple,
             selection: None,
             options: 0,
@@ -311,6 +315,11 @@ impl ServerHandshake {
     /// admits only one connection must not offer the flag.
     pub const fn offer_multi_conn(&mut self, is_offered: bool) {
         self.multi_conn = is_offered;
+    }
+
+    /// Sets what later answers say about this server. A refusal never includes it.
+    pub const fn offer_locality(&mut self, locality: Option<Locality>) {
+        self.locality = locality;
     }
 
     /// Answers [`HandshakeEvent::List`] with names and descriptions, which may be empty. A list
@@ -629,6 +638,9 @@ impl ServerHandshake {
             let payload = u32::try_from(REQUEST_PAYLOAD_BYTES_MAX).unwrap_or(u32::MAX);
             let sizes = [BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, payload].map(u32::to_be_bytes);
             self.info(option, info::BLOCK_SIZE, &[sizes.as_flattened()]);
+        }
+        if let Some(locality) = self.locality.filter(|_| requests.locality) {
+            self.info(option, info::LOCALITY, &[locality.encode().as_slice()]);
         }
         self.reply(option, ACK);
         if option != option::GO {

@@ -196,7 +196,8 @@ fn metadata_contexts() {
 
 #[test]
 fn option_data() {
-    let requests = InfoRequests { name: true, description: false, block_size: true };
+    let requests =
+        InfoRequests { name: true, description: false, block_size: true, locality: false };
     let info = InfoOption { name: name("disk"), requests };
     assert_eq!(info.encode(), hex("00000004 6469736b 0002 0001 0003"));
     let meta = MetaContextOption { name: name(""), queries: vec![b"base:", b""] };

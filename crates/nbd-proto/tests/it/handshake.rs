@@ -11,8 +11,8 @@ use nbd_proto::limits::{
 use nbd_proto::option::{InfoOption, InfoRequests, MetaContextOption, encode_option};
 use nbd_proto::{
     Attached, ClientEvent, ClientGoal, ClientHandshake, ClientHandshakeError, ClientOptions,
-    ExportInfo, ExportName, ExportNameError, ExportRefusal, HandshakeError, HandshakeEvent,
-    Negotiated, ReplyStyle, ResolvePurpose, ServerHandshake, TlsOffer,
+    Distance, ExportInfo, ExportName, ExportNameError, ExportRefusal, HandshakeError,
+    HandshakeEvent, Locality, Negotiated, ReplyStyle, ResolvePurpose, ServerHandshake, TlsOffer,
 };
 use proptest::prelude::*;
 
@@ -239,7 +239,7 @@ fn client_and_server_agree() {
     // Goal: both sides negotiate the same result for any client options.
     // Method: try every goal, style, info request and export, with several piece sizes.
     let goals = [ClientGoal::Go, ClientGoal::ExportName, ClientGoal::Info];
-    let all = InfoRequests { name: true, description: true, block_size: true };
+    let all = InfoRequests { name: true, description: true, block_size: true, locality: false };
     for (goal, replies) in goals.iter().flat_map(|goal| STYLES.map(|style| (*goal, style))) {
         for (allocation_context, info) in
             [(false, InfoRequests::default()), (true, InfoRequests::default()), (true, all)]
@@ -253,6 +253,26 @@ fn client_and_server_agree() {
                 check_agreement(&options, event, negotiated);
             }
         }
+    }
+}
+
+#[test]
+fn the_locality_needs_a_request_and_a_visible_export() {
+    let offered = Locality { cluster: u64::MAX, machine: 1, zone: 2, leader: Distance::Far };
+    for (export, locality, is_sent) in
+        [("disk", true, true), ("disk", false, false), ("hidden", true, false)]
+    {
+        let mut server = after_client_flags();
+        server.offer_locality(Some(offered));
+        let requests = InfoRequests { locality, ..InfoRequests::default() };
+        let data = InfoOption { name: name(export), requests }.encode();
+        let event = server.receive(&mut option_bytes(option::INFO, &data)).unwrap().unwrap();
+        answer_event(&mut server, event);
+        assert_eq!(
+            server.take_output().windows(8).any(|it| it == [0xff_u8; 8]),
+            is_sent,
+            "{export}"
+        );
     }
 }
 
@@ -317,7 +337,7 @@ fn a_client_lists_describes_and_attaches() {
             goal: ClientGoal::List,
             replies: ReplyStyle::Extended,
             allocation_context: true,
-            info: InfoRequests { name: true, description: true, block_size: true },
+            info: InfoRequests { name: true, description: true, block_size: true, locality: false },
         });
         let mut server = ServerHandshake::new();
         let (event, _) = run_handshake(&mut client, &mut server, piece);
@@ -900,11 +920,11 @@ proptest! {
     #[test]
     fn option_data_round_trips(
         text in "[^\0]{0,60}",
-        asked: (bool, bool, bool),
+        asked: (bool, bool, bool, bool),
         queries in prop::collection::vec("[a-z:]{0,20}", 0..META_QUERIES_MAX),
     ) {
-        let requests =
-            InfoRequests { name: asked.0, description: asked.1, block_size: asked.2 };
+        let (_, description, block_size, locality) = asked;
+        let requests = InfoRequests { name: asked.0, description, block_size, locality };
         let info = InfoOption { name: name(&text), requests };
         prop_assert_eq!(InfoOption::decode(&info.encode()), Ok(info));
         let queries = queries.iter().map(|query| query.as_bytes()).collect();

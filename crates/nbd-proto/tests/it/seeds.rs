@@ -51,7 +51,8 @@ fn options(refusals: u8, flags: u32, options: &[(u32, &[u8])]) -> BytesMut {
 
 fn handshakes() -> Vec<(&'static str, BytesMut)> {
     let info = |text: &str, name_it, describe, block_size| {
-        let requests = InfoRequests { name: name_it, description: describe, block_size };
+        let requests =
+            InfoRequests { name: name_it, description: describe, block_size, locality: false };
         InfoOption { name: name(text), requests }.encode()
     };
     let meta = |text: &str, queries: &[&str]| {

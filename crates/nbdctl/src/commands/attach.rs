@@ -88,8 +88,8 @@ pub(crate) struct AttachArgs {
     #[arg(long, default_value = "512", value_name = "SIZE", value_parser = block_size)]
     block_size: u64,
 
-    /// The NBD addresses of load balancers or replicas, separated by commas. The device uses one at
-    /// a time. Default: `nbd` of the configuration file, else 127.0.0.1:10809.
+    /// The NBD addresses of load balancers or replicas, separated by commas. The device uses the
+    /// nearest one. Default: `nbd` of the configuration file, else 127.0.0.1:10809.
     #[arg(long, env = "NBDCTL_NBD", value_name = "ADDR")]
     #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
     nbd: Vec<NbdServer>,
@@ -201,7 +201,7 @@ async fn attach_volume(
     let api_flags = NbdServer::complete(&args.nbd, api_flags)?;
     let tls = Settings::load(&api_flags)?.tls.map(std::path::absolute).transpose();
     let tls = tls.context("find the TLS directory")?;
-    let servers = NbdServer::all(&args.nbd, tls.as_deref());
+    let servers = NbdServer::all(&args.nbd, tls.as_deref())?;
     let nbd = if args.print { servers.first() } else { servers.pick().await };
     let command = |read_only| ClientCommand::attach(args, volume, read_only, nbd, tls.as_deref());
     let is_direct = !args.print && args.connections.unwrap_or(1) == 1 && kernel_blocker().is_none();
@@ -271,6 +271,7 @@ async fn attach_directly(
         snapshot: snapshot.map(|snapshot| snapshot.id().to_owned()),
         servers: args.nbd.iter().map(ToString::to_string).collect(),
         follows_cluster: args.follows_cluster,
+        preference: nbd_address::preference()?,
         tls,
         migration: args.migration(),
     };

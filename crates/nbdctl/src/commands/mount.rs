@@ -183,7 +183,7 @@ impl Args {
         let tls = settings.tls.as_deref().map(std::path::absolute).transpose();
         let tls = tls.context("find the TLS directory")?;
         let follows_cluster = !is_chosen && settings.is_nbd_learnt;
-        let servers = NbdServer::all(&nbd, tls.as_deref());
+        let servers = NbdServer::all(&nbd, tls.as_deref())?;
         let known = block_on(self.find_or_create(settings, &servers))??;
         let snapshot = known.filter(VolumeRef::is_snapshot);
         Ok(Target {
@@ -193,6 +193,7 @@ impl Args {
             snapshot: snapshot.map(|snapshot| snapshot.id().to_owned()),
             servers: nbd.iter().map(ToString::to_string).collect(),
             follows_cluster,
+            preference: nbd_address::preference()?,
             migration: nbd_attach::Migration::Off,
             tls,
         })

@@ -49,7 +49,7 @@ pub(crate) struct Args {
     #[arg(long)]
     incoming: bool,
 
-    /// The NBD address of a load balancer. Of a list, qemu gets the first that answers. Default:
+    /// The NBD address of a load balancer. Of a list, qemu gets the nearest one. Default:
     /// `nbd` of the configuration file, else 127.0.0.1:10809.
     #[arg(long, env = "NBDCTL_NBD", value_name = "ADDR")]
     #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
@@ -91,8 +91,10 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let tls =
         Settings::load(&NbdServer::complete(&servers, api_flags)?)?.tls.map(std::path::absolute);
     let tls = tls.transpose().context("find the TLS directory")?;
-    let all = NbdServer::all(&servers, tls.as_deref());
-    let server = block_on(all.pick())?;
+    let all = NbdServer::all(&servers, tls.as_deref())?;
+    // A reader gets an answer even while another writer has the volume.
+    let reader = format!("{}@ro", args.volume).parse().unwrap_or_else(|_| args.volume.clone());
+    let server = block_on(all.nearest(&reader, Duration::MAX))?;
     let mut out = CommandContext::new(api_flags)?.out;
     let target = Target {
         volume: volume_ref::volume_name(&args.volume).to_owned(),
@@ -101,6 +103,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         snapshot: None,
         servers: vec![server.to_string()],
         follows_cluster: false,
+        preference: nbd_attach::Preference::IN_ORDER,
         migration: match (args.incoming, args.migratable) {
             (true, _) => Migration::Incoming,
             (false, true) => Migration::Migratable,

@@ -59,6 +59,7 @@ pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
             snapshot: None,
             servers: vec![disk.server.to_string()],
             follows_cluster: false,
+            preference: nbd_attach::Preference::IN_ORDER,
             migration: Migration::Migratable,
             tls: tls.clone().filter(|_| disk.uses_tls),
         };

@@ -117,6 +117,7 @@ impl Device {
             snapshot: None,
             servers: vec![endpoint(server, NBD).to_string()],
             follows_cluster: false,
+            preference: nbd_attach::Preference::IN_ORDER,
             migration: nbd_attach::Migration::Off,
             tls: None,
         };

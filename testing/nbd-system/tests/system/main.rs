@@ -19,6 +19,7 @@ mod kernel;
 mod lifecycle;
 mod limits;
 mod mirror;
+mod nearest;
 mod notifications;
 mod projects;
 mod replication;

@@ -129,7 +129,7 @@ async fn negotiate(
         goal: ClientGoal::Go,
         replies: wanted.replies,
         allocation_context: wanted.allocation_context.is_some(),
-        info: InfoRequests { name: false, description: false, block_size: true },
+        info: InfoRequests { name: false, description: false, block_size: true, locality: false },
     });
     let mut input = BytesMut::new();
     loop {
@@ -295,6 +295,7 @@ mod tests {
                     name: None,
                     description: None,
                     block_size: Some(block_size),
+                    locality: None,
                 },
                 replies,
                 allocation_context,

@@ -92,6 +92,7 @@ mod tests {
             snapshot: None,
             servers: Vec::new(),
             follows_cluster: false,
+            preference: nbd_attach::Preference::IN_ORDER,
             migration: nbd_attach::Migration::Off,
             tls: None,
         };

@@ -110,7 +110,8 @@ impl Recording {
         };
         self.option(richer, &[], &[]);
         self.contexts(option::SET_META_CONTEXT, &[b"base:allocation"]);
-        let requests = InfoRequests { name: true, description: true, block_size: true };
+        let requests =
+            InfoRequests { name: true, description: true, block_size: true, locality: false };
         let data = InfoOption { name: victim(), requests }.encode();
         self.option(option::GO, &data, &[0..4, 4 + VICTIM.len()..6 + VICTIM.len()]);
     }

@@ -26,7 +26,7 @@ fn describe(node: &NodeProcess, export: &str) -> Result<RemoteExport, u32> {
         goal: ClientGoal::Info,
         replies: ReplyStyle::Simple,
         allocation_context: false,
-        info: InfoRequests { name: true, description: true, block_size: true },
+        info: InfoRequests { name: true, description: true, block_size: true, locality: false },
     });
     let mut input = BytesMut::new();
     loop {
