@@ -75,6 +75,9 @@ driver:
   # Only without cluster.enabled: the URL of the control API, and HOST:PORT of the load balancers.
   server: ""
   nbd: []
+  # A device prefers the load balancer of its machine. Default: true, except with `tls: true`,
+  # because the certificate must name nbd-local.NAMESPACE.svc.
+  # localBalancer: true
   # The --root-dir of the kubelets.
   kubeletDir: /var/lib/kubelet
   # The machines that can mount volumes.

@@ -94,6 +94,25 @@ def no_deployment_depends_on_one_machine() -> None:
         assert chart.objects[workload]["spec"]["strategy"]["type"] != "Recreate"
 
 
+def a_device_tries_the_load_balancer_of_its_machine() -> None:
+    local = ["nbd-local.storage.svc:10809"]
+    for values, expected in {
+        "tls=false": local,
+        "tls=auto": local,
+        "tls=auto,driver.localBalancer=false": [],
+        "tls=true": [],
+        "tls=true,driver.localBalancer=true": local,
+    }.items():
+        found = Rendering(values).variable("DaemonSet/nbd-csi-node", "NBD_LOCAL_SERVER")
+        assert found == expected, values
+    chart = Rendering()
+    assert chart.objects["Service/nbd-local"]["spec"]["internalTrafficPolicy"] == "Local"
+    machine = {"name": "NBD_MACHINE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
+    for workload in ["StatefulSet/nbd-1", "Deployment/nbd-lb", "DaemonSet/nbd-csi-node"]:
+        assert machine in chart.pod(workload)["containers"][0]["env"], workload
+    assert machine in chart.pod("DaemonSet/nbd-csi-node")["initContainers"][1]["env"]
+
+
 def selinux_and_openshift_admit_each_pod() -> None:
     chart = Rendering(JOBS, api="security.openshift.io/v1")
     assert chart.pod("StatefulSet/nbd-1")["securityContext"]["seLinuxOptions"] == {"type": "spc_t"}
@@ -267,6 +286,7 @@ def a_time_that_the_service_refuses_does_not_render() -> None:
 if __name__ == "__main__":
     new_nodes_leave_space_for_the_kubelet()
     no_deployment_depends_on_one_machine()
+    a_device_tries_the_load_balancer_of_its_machine()
     selinux_and_openshift_admit_each_pod()
     topology_follows_the_selector()
     the_driver_gets_its_settings()

@@ -101,6 +101,7 @@ fn read_holders(api: &Api, namespace: &str, args: &Args) -> Result<Vec<Holder>> 
     let addresses = service["spec"]["clusterIPs"].as_array().into_iter().flatten();
     let mut balancer = names_of("nbd");
     balancer.extend(addresses.filter_map(Value::as_str).map(str::to_owned));
+    balancer.push(format!("nbd-local.{namespace}.svc"));
     let shared = [
         (Role::Balancer, BALANCER, balancer),
         (Role::Control, CONTROL, names_of("nbd-control")),

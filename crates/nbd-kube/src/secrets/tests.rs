@@ -120,6 +120,7 @@ fn certificates_follow_the_nodes_and_the_address_and_otherwise_stay() {
     assert_eq!(certificate(&objects, "nbd-2").identity.name, "nbd-2");
     let hosts = certificate(&objects, "balancer").hosts();
     assert!(hosts[0] == "nbd.ns.svc" && hosts.iter().any(|it| it == "fd00::7"), "{hosts:?}");
+    assert!(hosts.iter().any(|it| it == "nbd-local.ns.svc"), "{hosts:?}");
     let before = objects.all();
     round(&mock, 1).unwrap();
     assert_eq!(objects.all(), before);

@@ -63,6 +63,7 @@ envFrom:
   - configMapRef: {name: cinderblock-shards}
   - configMapRef: {name: cinderblock-settings}
 env:
+  - {name: NBD_MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
   {{- range $name, $value := .Values.cluster.env }}
   - {name: {{ quote $name }}, value: {{ include "cinderblock.text" $value }}}
   {{- end }}

@@ -13,6 +13,19 @@ spec:
   ports:
     - {name: nbd, port: 10809}
 ---
+# Leads to a load balancer on the client's machine, or nowhere. Devices only try it, so a frozen
+# load balancer cannot keep them from the others.
+apiVersion: v1
+kind: Service
+metadata:
+  name: nbd-local
+  labels: &labels { {{- $labels -}} }
+spec:
+  internalTrafficPolicy: Local
+  selector: *labels
+  ports:
+    - {name: nbd, port: 10809}
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

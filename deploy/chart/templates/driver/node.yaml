@@ -60,6 +60,7 @@ spec:
           command: [nbdctl, service, nbd-attach]
           args: [--state-dir=/run/cinderblock/csi, --log-format=json]
           env:
+            - {name: NBD_MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             # If the machine is a container, its /dev is a copy that gets no new devices.
             - {name: NBD_ATTACH_MOUNT_DEV, value: "true"}
           securityContext: {privileged: true}
@@ -88,6 +89,10 @@ spec:
             - {name: NBD_CSI_HTTP, value: "$(HOST_IP):{{ $settings.driverPort }}"}
             - {name: NBD_ATTACH_MOUNT_DEV, value: "true"}
             - {name: NBD_CSI_TRIM_INTERVAL, value: {{ quote $settings.trimInterval }}}
+            - {name: NBD_MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- if and .Values.cluster.enabled (dig "localBalancer" (or $settings.issuesCertificates (not .Values.tls)) .Values.driver) }}
+            - {name: NBD_LOCAL_SERVER, value: "nbd-local.{{ .Release.Namespace }}.svc:10809"}
+            {{- end }}
             {{- if $settings.topology }}
             - {name: NBD_CSI_TOPOLOGY, value: "true"}
             {{- end }}
