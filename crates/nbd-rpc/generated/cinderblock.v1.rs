@@ -3116,6 +3116,19 @@ pub struct OverdueSchedules {
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
 }
+/// Snapshots of groups that the leader can neither confirm nor discard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StuckSnapshots {
+    /// One of them, as VOLUME@NAME.
+    #[prost(string, tag = "1")]
+    pub first: ::prost::alloc::string::String,
+    /// The number of all of them.
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+    /// The shard that decides about `first`.
+    #[prost(uint32, tag = "3")]
+    pub deciding_shard: u32,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateSnapshotRequest {
     #[prost(message, optional, tag = "1")]
@@ -4572,6 +4585,9 @@ pub struct GetShardReply {
     /// One element for each kind that has such a volume.
     #[prost(message, repeated, tag = "34")]
     pub incomplete: ::prost::alloc::vec::Vec<IncompleteVolumes>,
+    /// Absent unless a snapshot of a group has been pending for a minute.
+    #[prost(message, optional, tag = "40")]
+    pub stuck_snapshots: ::core::option::Option<StuckSnapshots>,
 }
 /// A volume with its snapshots and all their clones.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -11,6 +11,7 @@ pub(super) mod configuration;
 mod copies;
 mod disks;
 mod encryption;
+mod groups;
 mod histories;
 mod level;
 mod links;
@@ -43,6 +44,7 @@ impl Overview {
         warnings.extend(encryption::warnings(self));
         warnings.extend(projects::warnings(self));
         warnings.extend(schedules::warnings(self));
+        warnings.extend(groups::warnings(self));
         warnings.extend(self.of_records.iter().cloned());
         warnings.extend(copies::warnings(self));
         warnings.extend(copies::incomplete(self));

@@ -621,6 +621,7 @@ impl Control for Node {
                 uses_projects: false,
                 copies: Vec::new(),
                 overdue_schedules: Vec::new(),
+                stuck_snapshots: None,
                 format_level: 1,
                 older_front_ends: Vec::new(),
                 members: Some(members),

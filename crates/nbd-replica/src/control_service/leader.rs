@@ -571,6 +571,7 @@ impl ControlLeader<'_> {
             members: Some(members),
             flattens: self.flattens(),
             overdue_schedules: self.overdue_schedules(),
+            stuck_snapshots: self.stuck_snapshots(),
             copies,
             incomplete: self.incomplete_volumes(),
             largest_family: None,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use nbd_api::CopyKind;
+use nbd_front::unix_time_ms;
 use nbd_model::command::{self, NewSnapshot};
 use nbd_model::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 use nbd_model::{
@@ -23,6 +24,9 @@ use super::leader::{
 use super::moved::split_meanwhile;
 use super::wire;
 use crate::cuts::name_reserved;
+
+/// A leader settles a pending snapshot after 10 s, unless the deciding shard does not answer.
+const STUCK_AFTER_MS: u64 = 60_000;
 
 /// Number of volumes that a list of snapshots copies from the shard's table at once.
 const VOLUMES_PER_STEP: usize = 256;
@@ -219,6 +223,17 @@ impl ControlLeader<'_> {
             Some(v1::OverdueSchedules { first, count, reason: failure.to_string() })
         });
         views.collect()
+    }
+
+    pub(super) fn stuck_snapshots(&self) -> Option<v1::StuckSnapshots> {
+        let (reader, limit_ms) = (self.reader(), unix_time_ms().saturating_sub(STUCK_AFTER_MS));
+        let mut stuck = reader.pending_snapshots().into_iter().filter_map(|pending| {
+            let info = reader.pending_info(&pending).filter(|it| it.created_ms < limit_ms)?;
+            let export = format!("{}@{}", reader.volume(info.volume)?.name, info.name);
+            Some((export, pending.cut.first_shard.0))
+        });
+        let (first, deciding_shard) = stuck.next()?;
+        Some(v1::StuckSnapshots { first, count: count(1 + stuck.count()), deciding_shard })
     }
 
     fn snapshot_view(&self, info: &SnapshotInfo) -> Result<v1::VolumeSnapshot, Status> {

@@ -156,4 +156,10 @@ impl ShardReader {
     pub fn pending_snapshots(&self) -> Vec<CutSnapshot> {
         self.shard.state.read().metadata.snapshots.pending().collect()
     }
+
+    /// The name and the other details of a pending snapshot, which all other queries hide.
+    #[must_use]
+    pub fn pending_info(&self, pending: &CutSnapshot) -> Option<SnapshotInfo> {
+        self.shard.state.read().metadata.snapshots.info(pending.id).cloned()
+    }
 }

@@ -202,7 +202,7 @@ impl Snapshots {
         self.info(id).filter(|info| is_visible(info))
     }
 
-    fn info(&self, id: VolumeId) -> Option<&SnapshotInfo> {
+    pub(crate) fn info(&self, id: VolumeId) -> Option<&SnapshotInfo> {
         self.by_id.get(&id).map(|record| &record.info)
     }
 

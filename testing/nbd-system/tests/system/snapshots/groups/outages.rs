@@ -97,9 +97,8 @@ fn a_restored_copy_can_have_an_incomplete_group() {
     assert_second_is_incomplete(site, groups);
 }
 
-#[test]
-fn a_pending_snapshot_is_discarded_if_a_recovered_shard_has_forgotten_the_first_volume() {
-    let mut site = Site::start_as(builder().shards(&[&["a"], &["b", "c"]]));
+/// Takes the pending snapshot `DATA@s`, with an old time. Shard 1 decides about it.
+fn leave_pending(site: &Site) {
     let id = u64::from_str_radix(site.json("volume show DATA")["id"].as_str().unwrap(), 16);
     // Shard 1 does not know this id, like a shard that has lost what a split gave it.
     let (first, first_shard) = (VolumeId::new(ShardId(0), 99), ShardId(1));
@@ -111,6 +110,23 @@ fn a_pending_snapshot_is_discarded_if_a_recovered_shard_has_forgotten_the_first_
         client.step_cut(v1::StepCutRequest { target, ..request }).await.unwrap().into_inner()
     });
     assert_eq!(taken.snapshots.len(), 1);
+}
+
+#[test]
+fn health_names_a_snapshot_that_stays_pending() {
+    let mut site = Site::start();
+    site.cluster.at_mut(1).kill_9();
+    leave_pending(&site);
+    let health = || site.operator.try_run("health").1;
+    wait_until("the warning", || health().contains("@s\" of a group is still pending"));
+    site.cluster.at_mut(1).start();
+    site.operator.wait_for_warnings("snapshot_pending", &[]);
+}
+
+#[test]
+fn a_pending_snapshot_is_discarded_if_a_recovered_shard_has_forgotten_the_first_volume() {
+    let mut site = Site::start_as(builder().shards(&[&["a"], &["b", "c"]]));
+    leave_pending(&site);
 
     (1..3).for_each(|index| site.cluster.at_mut(index).kill_9());
     let mut recover = nbdctl();
