@@ -6576,6 +6576,9 @@ pub struct ListEventsRequest {
     /// At most 1001.
     #[prost(uint32, tag = "9")]
     pub limit: u32,
+    /// Earlier releases ignore this filter.
+    #[prost(bool, tag = "10")]
+    pub only_warnings: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListEventsReply {

@@ -51,6 +51,7 @@ pub(super) fn require_any_node<T>(gathered: &Gathered<T>) -> Result<(), ErrorRes
         ("node" = Option<String>, Query, description = "Only events about this node."),
         ("kind" = Option<Vec<String>>, Query, description =
             "Only events of this kind. Repeat to allow several."),
+        ("warnings" = Option<bool>, Query, description = "Only warnings."),
         ("limit" = Option<u32>, Query, description = "Maximum events per page.",
             minimum = 1, maximum = 1000),
         ("cursor" = Option<String>, Query, description = "`next` of the previous page."),
@@ -58,7 +59,8 @@ pub(super) fn require_any_node<T>(gathered: &Gathered<T>) -> Result<(), ErrorRes
     responses((status = 200, description = "A page of events.", body = Events))
 )]
 pub(super) async fn list(api: Scope, params: Params) -> Result<Json<Events>, ErrorResponse> {
-    params.only(&["since", "volume", "node", "limit", "cursor"], &["kind"])?;
+    params.only(&["since", "volume", "node", "warnings", "limit", "cursor"], &["kind"])?;
+    let only_warnings = params.flag("warnings")?;
     let no_time = |_| ErrorResponse::malformed("since", "must be a time like 2026-01-31T12:00:00Z");
     let since = params.one("since").map(str::parse::<Timestamp>).transpose().map_err(no_time)?;
     let (limit, before) = (params.limit()?, params.cursor::<Cursor>()?.unwrap_or_default());
@@ -72,6 +74,7 @@ pub(super) async fn list(api: Scope, params: Params) -> Result<Json<Events>, Err
         volume_prefix: api.prefix(),
         node,
         kinds: params.all("kind").map(str::to_owned).collect(),
+        only_warnings,
         // The further event shows whether there is a next page.
         limit: limit + 1,
     };
@@ -80,8 +83,11 @@ pub(super) async fn list(api: Scope, params: Params) -> Result<Json<Events>, Err
     let has_more = events.items.len() > limit as usize;
     events.items.truncate(limit as usize);
     let last = events.items.last().filter(|_| has_more);
+    let next = last.map(|last| cursor(&Cursor { time_us: last.time_us, id: last.id }));
+    // A node of an earlier release ignores this filter. The page is then shorter.
+    events.items.retain(|event| event.is_warning || !only_warnings);
     Ok(Json(Events {
-        next: last.map(|last| cursor(&Cursor { time_us: last.time_us, id: last.id })),
+        next,
         items: events.items.into_iter().map(view).collect(),
         missing_nodes: if api.caller.project.is_some() { Vec::new() } else { events.missing },
     }))

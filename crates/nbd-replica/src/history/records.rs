@@ -122,6 +122,7 @@ impl Records {
                 && event.volume.starts_with(&query.volume_prefix)
                 && (query.node.is_empty() || event.node == query.node)
                 && (query.kinds.is_empty() || query.kinds.contains(&event.kind))
+                && (event.is_warning || !query.only_warnings)
         };
         let newest = self.events.range(..end).rev().map(|(_, event)| &**event);
         let wanted = newest.take_while(|event| event.time_us >= query.since_us).filter(is_wanted);
