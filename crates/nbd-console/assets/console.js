@@ -5,16 +5,16 @@
 const REFRESH_MS = Number(document.body.dataset.refreshMs);
 // Longer than a page can take while shards do not answer.
 const TIMEOUT_MS = 25000;
-// A line shows at most this many refreshes: three minutes.
-const POINTS_MAX = 180000 / REFRESH_MS;
+// The small charts get a new point in this time, and cost more than the rest of a page.
+const TREND_MS = 10000;
 const TYPING_PAUSE_MS = 120;
 const PAUSED = "Updates are paused.";
 const SELECTING = "Updates wait while volumes are selected.";
 
 const byId = (id) => document.getElementById(id);
 
-async function fetchPage(url) {
-  const headers = { "cinderblock-refresh": "1" };
+async function fetchPage(url, isQuick) {
+  const headers = { "cinderblock-refresh": isQuick ? "quick" : "1" };
   const response = await fetch(url, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
   return { response, page };
@@ -22,51 +22,43 @@ async function fetchPage(url) {
 
 // Makes `node` equal to `fresh`. Unchanged nodes stay, and with them focus and selection. A screen
 // reader therefore announces the health sentence only when it changes.
-function patch(node, fresh) {
+function patch(node, fresh, isQuick) {
   if (node.nodeName !== fresh.nodeName) return node.replaceWith(fresh);
   if (node.nodeType !== Node.ELEMENT_NODE) {
     if (node.data !== fresh.data) node.data = fresh.data;
     return;
   }
+  if (isQuick && node.matches(".trend") && fresh.matches(".trend")) return;
   for (const name of node.getAttributeNames()) {
     if (!fresh.hasAttribute(name)) node.removeAttribute(name);
   }
   for (const { name, value } of fresh.attributes) {
     if (node.getAttribute(name) !== value) node.setAttribute(name, value);
   }
-  if (node.dataset.line) return;
   const [children, wanted] = [[...node.childNodes], [...fresh.childNodes]];
-  wanted.forEach((child, at) => (children[at] ? patch(children[at], child) : node.append(child)));
+  wanted.forEach((child, at) => {
+    if (children[at]) patch(children[at], child, isQuick);
+    else node.append(child);
+  });
   children.slice(wanted.length).forEach((child) => child.remove());
 }
 
-// The recent values of each line, and its last sample.
-const lines = new Map();
-
-function drawLines() {
-  const time = performance.now();
-  for (const svg of document.querySelectorAll("[data-line]")) {
-    const { line, origin } = svg.dataset;
-    const sample = Number(svg.dataset.sample);
-    const last = lines.get(line);
-    const values = last?.values ?? [];
-    if (!origin) {
-      values.push(sample);
-    } else if (last?.origin === origin) {
-      // Counters restart when their origin changes, so only equal origins give a rate.
-      values.push(Math.max(0, sample - last.sample) / (time - last.time));
-    }
-    if (values.length > POINTS_MAX) values.shift();
-    lines.set(line, { values, origin, sample, time });
-
-    const top = Math.max(...values) || 1;
-    const points = values.map((value, at) => {
-      return `${(100 * at) / (values.length - 1 || 1)},${29 - (26 * value) / top}`;
-    });
-    const polyline = document.createElementNS(svg.namespaceURI, "polyline");
-    polyline.setAttribute("points", points.join(" "));
-    svg.replaceChildren(polyline);
-  }
+// Shows the time, the event and the values under the pointer or finger.
+function followPointer({ target, clientX }) {
+  const [pointer, chart] = [byId("pointer"), target.closest(".chart")];
+  pointer.hidden = !chart;
+  if (!chart) return;
+  const labels = chart.closest("[data-labels]").dataset.labels.split("\n");
+  const box = chart.getBoundingClientRect();
+  const step = box.width / labels.length;
+  const at = Math.max(0, Math.min(labels.length - 1, Math.floor((clientX - box.left) / step)));
+  const values = [...chart.parentNode.querySelectorAll("[data-values]")].map(({ dataset }) => {
+    return `${dataset.title}: ${dataset.values.split("\n")[at]}`;
+  });
+  const x = box.left + (at + 0.5) * step;
+  pointer.firstChild.textContent = [labels[at], ...values].join("\n");
+  pointer.classList.toggle("flipped", x > innerWidth / 2);
+  Object.assign(pointer.style, { left: `${x + scrollX}px`, top: `${box.top + scrollY}px` });
 }
 
 // Old figures must never look current, least of all "All is well".
@@ -77,8 +69,11 @@ function markStale(reason) {
   document.body.classList.toggle("stale", Boolean(reason));
 }
 
+let trendTime = performance.now();
+
 async function refresh() {
-  const { response, page } = await fetchPage(location.href);
+  const isQuick = performance.now() < trendTime + TREND_MS;
+  const { response, page } = await fetchPage(location.href, isQuick);
   if (document.querySelector("[data-live] :checked")) return;
   const showsProblem = Boolean(byId("problem"));
   // The token is no longer valid, or the problem is over.
@@ -89,9 +84,12 @@ async function refresh() {
     const detail = page.getElementById("detail")?.textContent;
     return markStale(detail ?? `The server answered with status ${response.status}.`);
   }
-  parts.forEach((part, at) => patch(part, fresh[at]));
+  for (const { id } of document.querySelectorAll("details[open]")) {
+    page.getElementById(id)?.setAttribute("open", "");
+  }
+  parts.forEach((part, at) => patch(part, fresh[at], isQuick));
+  if (!isQuick) trendTime = performance.now();
   markStale(null);
-  drawLines();
 }
 
 function keepCurrent() {
@@ -115,7 +113,6 @@ function keepCurrent() {
   });
   document.addEventListener("visibilitychange", tick);
   setInterval(tick, REFRESH_MS);
-  drawLines();
 }
 
 // Shows the command for the values in the form. The server quotes it.
@@ -147,3 +144,7 @@ if (byId("notice")) {
 }
 if (document.querySelector("[data-live]")) keepCurrent();
 if (byId("action")) followForm(byId("action"));
+if (byId("pointer")) {
+  addEventListener("resize", () => (byId("pointer").hidden = true));
+  for (const type of ["pointermove", "pointerdown"]) addEventListener(type, followPointer);
+}

@@ -3,14 +3,24 @@
 //! A line has one unit of width for each point, and is [`HEIGHT`] units high. The browser stretches
 //! it. Labels have positions in percent instead, so that they keep their size on a phone.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use nbd_api::{Event, History, HistoryPoint, HistoryRange, RecentIo};
+use nbd_api::{Event, History, HistoryPoint, RecentIo};
 
 use crate::figures::{frequency, whole};
-use crate::format::{Number as _, UNKNOWN};
+use crate::format::{Number as _, Text as _, UNKNOWN};
 
 pub(crate) const HEIGHT: u64 = 99;
+
+/// Only a warning gets a line of the full height, so that other events do not hide the values.
+const NOTE_HEIGHT: u64 = 6;
+
+/// A phone has space for this many labels on the time axis.
+const TICKS_MAX: i64 = 4;
+
+/// The possible times between two labels, in minutes.
+const TICK_MINUTES: [i64; 12] = [1, 2, 5, 10, 15, 30, 60, 120, 360, 1440, 2 * 1440, 4 * 1440];
+const WEEK_MINUTES: i64 = 7 * 1440;
 
 /// What all charts of a history share.
 pub(crate) struct Timeline {
@@ -21,6 +31,8 @@ pub(crate) struct Timeline {
     /// Paths with a vertical line for each warning, and for each other event.
     pub(crate) warnings: String,
     pub(crate) notes: String,
+    /// One line of text for each point, with its time and its most important event.
+    pub(crate) labels: String,
 }
 
 pub(crate) struct Chart {
@@ -36,6 +48,8 @@ pub(crate) struct Line {
     pub(crate) title: &'static str,
     pub(crate) path: String,
     pub(crate) peak: String,
+    /// One line of text for each point. The script shows the one under the pointer.
+    pub(crate) values: String,
 }
 
 #[derive(Clone, Copy)]
@@ -72,12 +86,12 @@ impl Unit {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a chart needs few digits")]
-const fn float(number: u64) -> f64 {
+pub(crate) const fn float(number: u64) -> f64 {
     number as f64
 }
 
 /// Connects neighbours only, so that a gap stays one. A lone point becomes a dot.
-fn path(values: &[Option<f64>], top: f64) -> String {
+pub(crate) fn path(values: &[Option<f64>], top: f64) -> String {
     let height = |at: usize| {
         let value = (*values.get(at)?)?;
         Some(HEIGHT - whole(value / top * float(HEIGHT)).min(HEIGHT))
@@ -107,10 +121,12 @@ fn chart(
     );
     let peak = |values: &[Option<f64>]| values.iter().flatten().copied().reduce(f64::max);
     let top = unit.top(series.iter().filter_map(|(_, values)| peak(values)).fold(0.0, f64::max));
+    let show = |value: Option<f64>| value.map_or_else(|| UNKNOWN.to_owned(), |it| unit.show(it));
     let line = |(title, values): &(&'static str, Vec<Option<f64>>)| Line {
         title,
         path: path(values, top),
-        peak: peak(values).map_or_else(|| UNKNOWN.to_owned(), |peak| unit.show(peak)),
+        peak: show(peak(values)),
+        values: Vec::from_iter(values.iter().copied().map(show)).join("\n"),
     };
     let (mut gaps, mut at) = (String::new(), 0);
     for run in points.chunk_by(|a, b| is_gap(a) == is_gap(b)) {
@@ -127,9 +143,15 @@ fn chart(
     }
 }
 
+/// The points from the first sample on. The time before it would look like an outage.
+pub(crate) fn sampled(history: &History) -> &[HistoryPoint] {
+    let first = history.points.iter().position(|it| it.io.is_some() || it.used.is_some());
+    &history.points[first.unwrap_or(0)..]
+}
+
 /// The charts of a history. A volume has no samples of its space.
 pub(crate) fn charts(history: &History, with_space: bool) -> Vec<Chart> {
-    let points = &history.points[..];
+    let points = sampled(history);
     let io = |title, unit, names: [&'static str; 2], values: fn(RecentIo) -> [Option<f64>; 2]| {
         let [first, second] = [0, 1].map(|at| move |point: &HistoryPoint| values(point.io?)[at]);
         chart(title, unit, points, |it| it.io.is_none(), &[(names[0], &first), (names[1], &second)])
@@ -168,31 +190,51 @@ pub(crate) fn charts(history: &History, with_space: bool) -> Vec<Chart> {
 
 impl Timeline {
     pub(crate) fn of(history: &History, events: &[Event]) -> Self {
-        let (step, width) = (i64::from(history.step_seconds.max(1)), history.points.len());
-        let start = history.points.first().map_or(0, |first| first.time.as_second());
-        let (every_s, format) = match history.range {
-            HistoryRange::Hour => (900, "%H:%M"),
-            HistoryRange::Day => (6 * 3600, "%H:%M"),
-            HistoryRange::Month => (7 * 86_400, "%b %-d"),
+        let (points, step) = (sampled(history), i64::from(history.step_seconds.max(1)));
+        let (width, start) = (points.len(), points.first().map_or(0, |it| it.time.as_second()));
+        let mut marked = BTreeMap::<usize, Vec<&Event>>::new();
+        for event in events.iter().rev() {
+            if let Ok(at) = usize::try_from((event.time.as_second() - start).div_euclid(step)) {
+                marked.entry(at.min(width.saturating_sub(1))).or_default().push(event);
+            }
+        }
+        marked.values_mut().for_each(|events| events.sort_by_key(|event| !event.warning));
+        let marks = |is_warning: bool, height: u64| -> String {
+            let steps = marked.iter().filter(|(_, events)| events[0].warning == is_warning);
+            steps.map(|(at, _)| format!("M{at} 0V{height}")).collect()
         };
-        let round =
-            history.points.iter().enumerate().filter(|(_, it)| it.time.as_second() % every_s == 0);
-        let tick = |(at, point): (usize, &HistoryPoint)| {
-            (
-                format!("{:.1}", float(at as u64 * 100) / float(width as u64)),
-                point.time.strftime(format).to_string(),
-            )
+        let label = |(at, point): (usize, &HistoryPoint)| {
+            let time = point.time.strftime(if step < 60 { "%H:%M:%S" } else { "%b %-d, %H:%M" });
+            match marked.get(&at).and_then(|events| events.split_first()) {
+                None => time.to_string(),
+                Some((event, [])) => format!("{time} · {}", event.message.sentence()),
+                Some((event, more)) => {
+                    format!("{time} · {} (+{})", event.message.sentence(), more.len())
+                }
+            }
         };
-        let marks = |is_warning: bool| {
-            let events = events.iter().filter(|event| event.warning == is_warning);
-            let steps = events.filter_map(|it| {
-                usize::try_from((it.time.as_second() - start).div_euclid(step)).ok()
-            });
-            let steps = BTreeSet::from_iter(steps.map(|at| at.min(width.saturating_sub(1))));
-            steps.into_iter().map(|at| format!("M{at} 0V{HEIGHT}")).collect()
-        };
-        Self { width, ticks: round.map(tick).collect(), warnings: marks(true), notes: marks(false) }
+        Self {
+            width,
+            ticks: ticks(points),
+            warnings: marks(true, HEIGHT),
+            notes: marks(false, NOTE_HEIGHT),
+            labels: Vec::from_iter(points.iter().enumerate().map(label)).join("\n"),
+        }
     }
+}
+
+/// Labels the round times, each in the middle of its point.
+fn ticks(points: &[HistoryPoint]) -> Vec<(String, String)> {
+    let ends = points.first().zip(points.last());
+    let span = ends.map_or(0, |(first, last)| last.time.duration_since(first.time).as_mins());
+    let every = TICK_MINUTES.into_iter().find(|it| it * TICKS_MAX > span).unwrap_or(WEEK_MINUTES);
+    let format = if every < 1440 { "%H:%M" } else { "%b %-d" };
+    let round = points.iter().enumerate().filter(|(_, it)| it.time.as_second() % (every * 60) == 0);
+    let tick = |(at, point): (usize, &HistoryPoint)| {
+        let percent = float(at as u64 * 100 + 50) / float(points.len() as u64);
+        (format!("{percent:.1}"), point.time.strftime(format).to_string())
+    };
+    round.map(tick).collect()
 }
 
 #[cfg(test)]

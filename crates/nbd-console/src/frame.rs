@@ -2,7 +2,7 @@
 
 use nbd_api::{CopyKind, HealthStatus, Labels, Timestamp};
 
-use crate::format::{HasStatus as _, Number as _, Status};
+use crate::format::{HasStatus as _, Status, Time as _};
 use crate::link;
 
 /// The visitor and the request for which a page is rendered.
@@ -46,13 +46,14 @@ pub(crate) struct Section {
 }
 
 impl Frame {
-    /// One line for each kind of copy that a volume with these labels has.
-    pub(crate) fn copy_ages(&self, labels: &Labels) -> Vec<String> {
-        let line = |kind: CopyKind| {
-            let age = u64::try_from(self.now.duration_since(kind.last(labels)?).as_secs());
-            Some(format!("Last {} {} ago", kind.noun(), age.unwrap_or(0).seconds()))
-        };
-        CopyKind::ALL.into_iter().filter_map(line).collect()
+    /// The age of the last backup of a volume with these labels.
+    pub(crate) fn backup_age(&self, labels: &Labels) -> Option<String> {
+        Some(CopyKind::Backup.last(labels)?.age(&self.now))
+    }
+
+    /// The age of the last standby copy of a volume with these labels.
+    pub(crate) fn standby_age(&self, labels: &Labels) -> Option<String> {
+        Some(CopyKind::Mirror.last(labels)?.age(&self.now))
     }
 
     pub(crate) fn sections(&self) -> impl Iterator<Item = Section> {

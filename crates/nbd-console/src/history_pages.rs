@@ -10,6 +10,7 @@ use nbd_api::{
 
 use crate::chart::{self, Chart, Timeline};
 use crate::format::{HasStatus as _, Number as _, Text as _, Time as _, Words as _, listed};
+use crate::incident::{self, EventRow};
 use crate::{Frame, action, link};
 
 /// A page shows this many events beside its main subject.
@@ -68,9 +69,16 @@ impl HistoryPage {
         link::with(&page, &[("range", range.as_str())])
     }
 
-    /// The same range of another subject.
-    fn link_to(&self, node: &str, volume: &str) -> String {
-        Self::link(self.history.range, node, volume)
+    /// The title and the address of each subject, and whether the page shows it.
+    fn subjects(&self) -> Vec<(String, String, bool)> {
+        let subject = |title: String, node: &str, volume: &str| {
+            let is_shown = self.node == node && self.volume == volume;
+            (title, Self::link(self.history.range, node, volume), is_shown)
+        };
+        let mut all = vec![subject("Cluster".to_owned(), "", "")];
+        all.extend(self.nodes.iter().map(|it| subject(format!("Node {}", it.short()), it, "")));
+        all.extend(self.busiest.iter().map(|it| subject(format!("Volume {}", it.short()), "", it)));
+        all
     }
 
     /// The title and the address of each range, and whether the page shows it.
@@ -88,8 +96,8 @@ impl HistoryPage {
         Timeline::of(&self.history, &self.events)
     }
 
-    fn newest_events(&self) -> &[Event] {
-        &self.events[..self.events.len().min(EVENT_ROWS)]
+    fn event_rows(&self) -> Vec<EventRow<'_>> {
+        incident::fold(&self.events, EVENT_ROWS)
     }
 }
 
@@ -102,12 +110,57 @@ pub struct EventsPage {
     pub volume: String,
     pub node: String,
     pub cursor: String,
+    pub view: EventView,
     pub events: Events,
+}
+
+/// Which rows the list of events has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EventView {
+    /// The events of an incident share a row.
+    Summary,
+    All,
+    Warnings,
+}
+
+impl EventView {
+    const ALL: [Self; 3] = [Self::Summary, Self::All, Self::Warnings];
+
+    /// Reads the parameter `show`, which is empty if it is absent.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|view| view.as_str() == text)
+    }
+
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Summary => "",
+            Self::All => "all",
+            Self::Warnings => "warnings",
+        }
+    }
 }
 
 impl EventsPage {
     fn link(&self, cursor: &str) -> String {
-        link::with(&link::events_of(&self.volume, &self.node), &[("cursor", cursor)])
+        link::with(&self.link_to(self.view), &[("cursor", cursor)])
+    }
+
+    fn link_to(&self, view: EventView) -> String {
+        link::with(&link::events_of(&self.volume, &self.node), &[("show", view.as_str())])
+    }
+
+    /// The title and the address of each view, and whether the page shows it.
+    fn views(&self) -> Vec<(&'static str, String, bool)> {
+        let views = ["Summary", "Every event", "Warnings only"].into_iter().zip(EventView::ALL);
+        views.map(|(title, view)| (title, self.link_to(view), view == self.view)).collect()
+    }
+
+    fn event_rows(&self) -> Vec<EventRow<'_>> {
+        match self.view {
+            EventView::Summary => incident::fold(&self.events.items, usize::MAX),
+            _ => self.events.items.iter().map(EventRow::single).collect(),
+        }
     }
 }
 
@@ -188,6 +241,10 @@ pub struct NodePage {
 }
 
 impl NodePage {
+    fn event_rows(&self) -> Vec<EventRow<'_>> {
+        incident::fold(&self.events, EVENT_ROWS)
+    }
+
     /// The other ends of the node's broken links.
     fn broken_links(&self) -> Vec<&str> {
         let broken = self.warnings.iter().filter(|warning| warning.kind == "link_down");

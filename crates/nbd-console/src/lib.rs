@@ -9,9 +9,11 @@
 //! - [`access_pages`]: clients, invitations and tokens.
 //! - [`upkeep_pages`]: backups, notifications and quotas; [`Upkeep`]: their changes.
 //! - [`Action`] and [`FormPage`]: the changes, their forms and their `nbdctl` commands.
+//! - [`ManualPage`]: a page of the manual.
 //! - [`link`]: the addresses of the pages.
 //! - [`assets`]: the style sheet, the script and the icon.
 //! - `verdict`: the sentence about health; `figures`: rates and latencies; `format`: numbers.
+//! - `repair`: missing copies and the plan; `incident`: events that share a row.
 //!
 //! **Invariant:** no template marks text as safe, and no page has an inline script or style.
 
@@ -30,6 +32,9 @@ mod figures;
 mod form;
 mod format;
 mod frame;
+mod incident;
+mod manual;
+mod repair;
 mod upkeep;
 mod verdict;
 
@@ -38,6 +43,7 @@ use std::time::Duration;
 pub use action::{Action, Bulk};
 pub use form::{FormPage, FormValues};
 pub use frame::Frame;
+pub use manual::ManualPage;
 pub use upkeep::Upkeep;
 pub use upkeep::fields::UpkeepValues;
 
@@ -46,6 +52,9 @@ pub const PAGE_ROWS: usize = 50;
 
 /// The header of the script's requests. Their answers need only the live parts of a page.
 pub const REFRESH_HEADER: &str = "cinderblock-refresh";
+
+/// With this value of the header, the script keeps its small charts. The answer needs no history.
+pub const QUICK_REFRESH: &str = "quick";
 
 /// How often the script fetches a visible page again.
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,6 +3,7 @@
 //! Names travel in the query and not in the path. Browsers resolve the path segments `.` and `..`
 //! even if they are encoded, and both are valid volume names.
 
+use nbd_api::{HealthStatus, ShardHealth};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// All but the unreserved characters of RFC 3986, and the slash in the names of projects' volumes.
@@ -99,8 +100,18 @@ pub(crate) fn operation(id: &str) -> String {
     with(OPERATION, &[("id", id)])
 }
 
-pub(crate) fn manual(page: &str) -> String {
-    format!("{MANUAL}/{page}.md")
+pub(crate) fn troubleshooting() -> String {
+    [MANUAL, "TROUBLESHOOTING.md"].join("/")
+}
+
+/// The row of the manual about a kind of warning, or about an alert.
+pub(crate) fn remedy(kind: &str) -> String {
+    format!("{}#{}", troubleshooting(), utf8_percent_encode(kind, ENCODED))
+}
+
+/// The row of the manual about a shard that is not healthy.
+pub(crate) fn remedy_of_shard(shard: &ShardHealth) -> String {
+    remedy(if shard.status == HealthStatus::Down { "shard_down" } else { "shard_degraded" })
 }
 
 /// The replicas of one shard.

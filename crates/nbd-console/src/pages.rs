@@ -8,13 +8,15 @@ use askama::Template;
 use nbd_api::command::Command;
 use nbd_api::text::shell_word;
 use nbd_api::{
-    Balancer, Cluster, ClusterActivity, ClusterHealth, Event, ListedVolume, MemberRole, Node,
-    Operation, Page, Plan, Problem, Session, Shard, ShardHealth, Snapshot, SnapshotGroup,
-    StopCheck, VolumeActivity, VolumeDetails,
+    Balancer, Cluster, ClusterActivity, ClusterHealth, Event, History, Labels, ListedVolume,
+    MemberRole, Node, Operation, Page, Plan, Problem, Session, Shard, ShardHealth, Snapshot,
+    SnapshotGroup, StopCheck, VolumeActivity, VolumeDetails,
 };
 
 use crate::figures::{self, Direction};
 use crate::format::{HasStatus as _, Number as _, Text as _, Time as _, Words as _, listed};
+use crate::incident::{self, EventRow};
+use crate::repair::{self, Copies};
 use crate::verdict::Verdict;
 use crate::{Frame, action, link};
 
@@ -26,6 +28,9 @@ pub const DETAILED_SHARDS_MAX: usize = 12;
 
 /// The page of a volume shows this many snapshots, unless the user asks for all.
 const SNAPSHOT_ROWS: usize = 10;
+
+/// The start page and the page of a volume show this many rows of events.
+const LATEST_EVENT_ROWS: usize = 5;
 
 /// A row of the volume list shows at most this many labels.
 const ROW_LABELS_MAX: usize = 3;
@@ -57,6 +62,12 @@ pub struct StartPage {
     pub operations: Vec<Operation>,
     /// `None` if no shard answers.
     pub activity: Option<ClusterActivity>,
+    /// The last hour, for the small charts.
+    pub history: Option<History>,
+    /// `None` if the cluster has no map, or the planner does not answer.
+    pub plan: Option<Plan>,
+    /// Newest first.
+    pub events: Vec<Event>,
 }
 
 /// A shard in a table. A shard that is down has no details.
@@ -81,11 +92,15 @@ impl<'a> ShardRow<'a> {
 
 impl StartPage {
     fn verdict(&self) -> Verdict {
-        Verdict::of(&self.cluster, &self.health)
+        Verdict::of(self)
+    }
+
+    fn event_rows(&self) -> Vec<EventRow<'_>> {
+        incident::fold(&self.events, LATEST_EVENT_ROWS)
     }
 
     fn directions(&self) -> [Direction; 2] {
-        figures::of(self.activity.as_ref())
+        figures::of(self.activity.as_ref(), self.history.as_ref())
     }
 
     fn busiest(&self) -> &[VolumeActivity] {
@@ -137,7 +152,7 @@ impl VolumeQuery {
         let Self { prefix, contains, label, .. } = self;
         link::with(
             link::VOLUMES,
-            &[("prefix", prefix), ("contains", contains), ("label", label), ("sort", sort)],
+            &[("prefix", prefix), ("q", contains), ("label", label), ("sort", sort)],
         )
     }
 
@@ -188,6 +203,8 @@ pub struct VolumesPage {
 pub struct VolumePage {
     pub frame: Frame,
     pub details: VolumeDetails,
+    /// The volume's shard, if it has answered. A project sees only its number of copies.
+    pub shard: Option<Shard>,
     /// The first page of the volume's sessions.
     pub sessions: Page<Session>,
     /// All snapshots of the volume, oldest first.
@@ -195,6 +212,10 @@ pub struct VolumePage {
     pub shows_all_snapshots: bool,
     /// The activity of this volume alone.
     pub activity: Option<ClusterActivity>,
+    /// The last hour, for the small charts.
+    pub history: Option<History>,
+    /// `None` if the cluster has no map, or the planner does not answer.
+    pub plan: Option<Plan>,
     /// Newest first.
     pub events: Vec<Event>,
     /// Where clients attach: each `HOST:PORT`, separated by commas. `nbds://` in front means TLS.
@@ -202,6 +223,10 @@ pub struct VolumePage {
 }
 
 impl VolumePage {
+    fn copies(&self) -> Option<Copies> {
+        Some(Copies::of(self.shard.as_ref()?, self.plan.as_ref()))
+    }
+
     fn requires_tls(&self) -> bool {
         self.nbd.starts_with("nbds://")
     }
@@ -235,8 +260,12 @@ impl VolumePage {
         self.snapshots.iter().rev().take(rows).collect()
     }
 
+    fn event_rows(&self) -> Vec<EventRow<'_>> {
+        incident::fold(&self.events, LATEST_EVENT_ROWS)
+    }
+
     fn directions(&self) -> [Direction; 2] {
-        figures::of(self.activity.as_ref())
+        figures::of(self.activity.as_ref(), self.history.as_ref())
     }
 }
 
@@ -353,6 +382,11 @@ pub struct ProblemPage {
     pub problem: Problem,
     /// Whether the script may ask again until the page is available. Only true for GET.
     pub may_retry: bool,
+}
+
+/// The labels that Cinderblock does not use for itself.
+fn user_labels(labels: &Labels) -> Vec<(&String, &String)> {
+    labels.iter().filter(|(key, _)| !key.starts_with("cinderblock/")).collect()
 }
 
 /// The share of a node's disk that is not available for new data, in percent.

@@ -43,19 +43,19 @@ fn session(text: &str) -> Value {
         "pending": 0}})
 }
 
-fn plan(text: &str) -> Value {
+pub(crate) fn plan(text: &str) -> Value {
     json!({"map_version": 1, "placement": "auto", "replace_after_seconds": 600,
         "actions": [{"kind": text, "shard": 0, "from": text, "to": text, "reason": text,
             "bytes": 1, "running": true}],
         "obstacles": [{"kind": text, "message": text, "needs_operator": true}]})
 }
 
-fn node(text: &str) -> Value {
+pub(crate) fn node(text: &str) -> Value {
     json!({"node": text, "state": "up", "cordoned": false, "version": text, "disk": 1000,
         "writable": 250, "grpc": text, "shards": [], "zone": text})
 }
 
-fn shard(number: usize, text: &str) -> Value {
+pub(crate) fn shard(number: usize, text: &str) -> Value {
     let member = json!({"replica": 1, "node": text, "role": "leader", "alive": true, "lag": 0});
     json!({"shard": number, "health": "ok", "leader": text, "term": 1, "committed": 1,
         "volumes": 10, "provisioned": 0, "allocated": 0, "sessions": 0, "members": [member]})
@@ -67,7 +67,7 @@ pub(crate) fn operation(text: &str) -> Value {
         "cancellable": true})
 }
 
-fn event(text: &str) -> nbd_api::Event {
+pub(crate) fn event(text: &str) -> nbd_api::Event {
     from_value(json!({"id": "1", "time": "2026-01-31T11:30:00Z", "kind": text, "warning": true,
         "message": text, "node": text, "shard": 0, "volume": text, "user": text}))
     .unwrap()
@@ -110,7 +110,7 @@ fn access(text: &str) -> AccessLists {
 }
 
 /// The start page of a cluster whose shards have this health.
-fn start(shards: Value, warnings: Value) -> StartPage {
+pub(crate) fn start(shards: Value, warnings: Value) -> StartPage {
     let health = json!({"status": "ok", "shards": shards, "warnings": warnings});
     let mut health: nbd_api::ClusterHealth = from_value(health).unwrap();
     health.status = health.shards.iter().map(|shard| shard.status).max().unwrap();
@@ -125,6 +125,25 @@ fn start(shards: Value, warnings: Value) -> StartPage {
         nodes: vec![from_value(node("n1")).unwrap()],
         operations: Vec::new(),
         activity: None,
+        history: Some(history()),
+        plan: None,
+        events: Vec::new(),
+    }
+}
+
+pub(crate) fn volume_page(text: &str) -> VolumePage {
+    VolumePage {
+        frame: frame(true),
+        details: from_value(volume(text)).unwrap(),
+        shard: from_value(shard(0, text)).unwrap(),
+        sessions: from_value(list(json!([session(text)]))).unwrap(),
+        snapshots: vec![snapshot(text)],
+        shows_all_snapshots: false,
+        events: vec![event(text)],
+        nbd: String::new(),
+        activity: None,
+        history: None,
+        plan: None,
     }
 }
 
@@ -158,6 +177,7 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             volume: owned(),
             node: owned(),
             cursor: owned(),
+            view: EventView::Summary,
             events: nbd_api::Events {
                 items: vec![event(text)],
                 next: Some(owned()),
@@ -184,6 +204,7 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             shards: shards.clone(),
             nodes: vec![from_value(node(text)).unwrap()],
             operations: vec![from_value(operation(text)).unwrap()],
+            events: vec![nbd_api::Event { kind: "leader_missing".to_owned(), ..event(text) }; 2],
             ..start(health.clone(), warnings)
         },
         &VolumesPage {
@@ -191,16 +212,7 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             query: VolumeQuery { prefix, contains, label, sort, cursor },
             volumes: Ok(from_value(list(json!([volume(text)]))).unwrap()),
         },
-        &VolumePage {
-            frame: frame(),
-            details: from_value(volume(text)).unwrap(),
-            sessions: sessions(),
-            snapshots: vec![snapshot(text)],
-            shows_all_snapshots: false,
-            events: vec![event(text)],
-            nbd: Default::default(),
-            activity: None,
-        },
+        &VolumePage { frame: frame(), ..volume_page(text) },
         &SnapshotGroupPage {
             frame: frame(),
             group: from_value(json!({"id": text, "name": text, "volume_count": 2,
@@ -253,10 +265,18 @@ pub(crate) fn form(path: &str, text: &str) -> FormPage {
 }
 
 /// The text of the element with this id, which must have no children.
-fn text_of(page: &impl ToString, id: &str) -> String {
+pub(crate) fn text_of(page: &impl ToString, id: &str) -> String {
     let html = page.to_string();
     let (_, rest) = html.split_once(&format!("id=\"{id}\">")).unwrap();
     rest.split('<').next().unwrap().replace("&#39;", "'")
+}
+
+/// Ignores the kind and the amount of white space in the page.
+#[track_caller]
+pub(crate) fn check(page: &impl ToString, present: &[&str], absent: &[&str]) {
+    let html = Vec::from_iter(page.to_string().split_whitespace()).join(" ");
+    present.iter().for_each(|text| assert!(html.contains(text), "{text} is missing: {html}"));
+    absent.iter().for_each(|text| assert!(!html.contains(text), "{text} is shown: {html}"));
 }
 
 #[test]
@@ -305,16 +325,14 @@ fn the_first_sentence_names_the_worst_problem_and_its_cause() {
         (json!([ok, shard(1, "degraded", &[])]), "Shard 1 is degraded but serves I/O: n2 lags."),
         (
             json!([shard(0, "degraded", &["n1"]), shard(1, "degraded", &["n1"])]),
-            "Shards 0 and 1 are degraded but serve I/O: n1 does not answer.",
+            "Shards 0 and 1 are degraded but serve I/O: node n1 does not answer.",
         ),
         (
             json!([shard(0, "degraded", &["n1"]), shard(1, "down", &["n4", "n5"])]),
-            "Shard 1 has no majority, so its volumes wait: n4 and n5 do not answer.",
+            "Nodes n4 and n5 do not answer. The volumes of shard 1 wait for a majority of their \
+             copies. 10,000 other volumes work.",
         ),
-        (
-            json!([shard(0, "down", &[])]),
-            "Shard 0 has no leader that answers, so its volumes wait.",
-        ),
+        (json!([shard(0, "down", &[])]), "All volumes wait, because no leader answers."),
     ] {
         assert_eq!(text_of(&start(shards, json!([])), "sentence"), sentence);
     }
@@ -331,7 +349,7 @@ fn remedies_are_the_advice_and_the_warnings_of_the_api() {
     assert_eq!(text_of(&page, "sentence"), "All shards are healthy, but a disk is slow.");
     let html = page.to_string();
     assert!(html.contains("<li>Shards 0, 1: run <code>a b</code>.</li>"), "{html}");
-    assert!(html.contains("<li>A disk is slow: check it.</li>"), "{html}");
+    check(&page, &["<li>A disk is slow: check it. <a", "#disk_slow\">Remedy"], &[]);
     assert!(html.contains("verdict warn"), "{html}");
 }
 
@@ -405,19 +423,65 @@ fn each_action_leads_to_a_notice() {
 #[test]
 fn a_volume_shows_its_newest_snapshots_or_all() {
     let page = |shows_all_snapshots| VolumePage {
-        frame: frame(true),
-        details: from_value(volume("v")).unwrap(),
-        sessions: from_value(list(json!([]))).unwrap(),
         snapshots: (0..11).map(|number| snapshot(&format!("s{number:02}"))).collect(),
-        events: Vec::new(),
-        nbd: Default::default(),
         shows_all_snapshots,
-        activity: None,
+        ..volume_page("v")
     };
     let (newest, all) = (page(false).to_string(), page(true).to_string());
     assert!(newest.find("s10").unwrap() < newest.find("s01").unwrap() && !newest.contains("s00"));
     assert!(newest.contains("snapshots=all") && newest.contains("GiB with snapshots"), "{newest}");
     assert!(all.contains("s00") && !all.contains("snapshots=all"), "{all}");
+}
+
+#[test]
+fn charts_begin_at_the_first_sample_and_carry_their_values() {
+    let mut history = history();
+    for point in &mut history.points[..312] {
+        *point = nbd_api::HistoryPoint { time: point.time, ..Default::default() };
+    }
+    let page = HistoryPage {
+        frame: frame(true),
+        node: "b".to_owned(),
+        volume: String::new(),
+        events: vec![nbd_api::Event { time: history.points[313].time, ..event("lost") }],
+        history,
+        nodes: vec!["a".to_owned(), "b".to_owned()],
+        busiest: Vec::new(),
+    };
+    check(&page, &["viewBox=\"-.5 0 48 99\"", ">11:54<"], &["class=\"gap\" d=\"M"]);
+    check(&page, &["labels=\"11:52:00 11:52:10 · Lost. 11:52:20", "values=\"1,500/s 1,500/s"], &[]);
+    check(&page, &["current=\"true\">Node b"], &["current=\"true\">Node a"]);
+}
+
+#[test]
+fn the_overview_draws_the_last_minutes_without_a_script() {
+    let html = start(json!([{"shard": 0, "status": "ok"}]), json!([])).to_string();
+    assert_eq!(html.matches("d=\"M0 0h0L0 0 89 0\"").count(), 6, "{html}");
+}
+
+#[test]
+fn volumes_show_the_age_of_their_backup_and_not_its_label() {
+    let listed = |volume: Value| VolumesPage {
+        frame: frame(true),
+        query: VolumeQuery::default(),
+        volumes: Ok(from_value(list(json!([volume]))).unwrap()),
+    };
+    let mut saved = volume("db");
+    saved["labels"]["cinderblock/last-backup"] = json!("2026-01-31T02:00:00Z");
+    check(&listed(saved), &["10 h ago", "team=db"], &["cinderblock/", ">never<"]);
+    check(&listed(volume("db")), &[">never<"], &[]);
+    check(&volume_page("db"), &["Last backup", ">never<"], &[]);
+}
+
+#[test]
+fn deletions_stand_out() {
+    check(&volume_page("db"), &["risky\" href=\"/console/volumes/delete"], &[]);
+}
+
+#[test]
+fn the_login_says_how_to_get_a_token() {
+    let page = LoginPage { frame: Frame::default(), next: String::new(), is_refused: false };
+    check(&page, &["nbdctl token create"], &[]);
 }
 
 #[test]

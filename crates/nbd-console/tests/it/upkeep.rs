@@ -4,7 +4,7 @@ use nbd_console::upkeep_pages::*;
 use nbd_console::{Action, FormPage, FormValues, Frame, link};
 use serde_json::{from_value, json};
 
-use crate::pages::{form, frame, list, operation, volume};
+use crate::pages::{check, form, frame, list, operation, volume};
 
 const TIME: &str = "2026-01-31T02:00:00Z";
 
@@ -38,7 +38,7 @@ fn backups(frame: &Frame, text: &str) -> BackupsPage {
 
 /// Each page, with `text` in all places for free text. The last one is not for projects.
 pub(crate) fn pages(frame: &Frame, text: &str) -> [String; 5] {
-    let backup = json!({"id": text, "volume": text, "taken": TIME, "size": 1});
+    let backup = json!({"id": text, "volume": text, "taken": TIME, "size": 1, "group": text});
     let receivers = json!({"paused_until": TIME, "items": [{"name": text, "server": text,
         "format": "mail", "to": [text], "last_delivery": {"time": TIME, "error": text}}]});
     let project = json!({"name": text, "quota": 2, "provisioned": 1, "volumes": 1, "used": 1});
@@ -73,6 +73,11 @@ fn a_project_is_offered_only_what_it_may_do() {
     let offered = Vec::from_iter(Action::PATHS.into_iter().filter(|path| html.contains(path)));
     assert_eq!(offered, ["/console/operations/cancel", "/console/backups/restore"]);
     assert!(offered.into_iter().all(link::is_for_projects) && !html.contains(link::NOTIFICATIONS));
+}
+
+#[test]
+fn a_backup_shows_its_group() {
+    check(&pages(&frame(true), "g7")[1], &["\"Group\"><code>g7<"], &[]);
 }
 
 #[test]

@@ -19,6 +19,7 @@ mod bodies;
 mod common;
 mod history_pages;
 mod login;
+mod manual;
 mod pages;
 mod upkeep;
 mod values;
@@ -60,17 +61,8 @@ const HEADERS: [(HeaderName, &str); 3] = [
 /// from another process during an upgrade.
 const ASSET_CACHING: &str = "max-age=3600";
 
-/// The pages of the manual that messages name. They are served as plain text, so that an operator
-/// has the remedies of this release without a network.
-const MANUAL: [(&str, &str); 4] = [
-    ("FILES.md", include_str!("../../../../docs/FILES.md")),
-    ("TROUBLESHOOTING.md", include_str!("../../../../docs/TROUBLESHOOTING.md")),
-    ("OPERATIONS.md", include_str!("../../../../docs/OPERATIONS.md")),
-    ("RECOVERY.md", include_str!("../../../../docs/RECOVERY.md")),
-];
-
 pub(super) fn router() -> Router<Arc<Api>> {
-    let mut router = Router::new()
+    let mut router = manual::router()
         .route(link::START, get(pages::start))
         .route("/console/", get(async || Redirect::to(link::START)))
         .route(link::VOLUMES, get(pages::volumes))
@@ -97,9 +89,6 @@ pub(super) fn router() -> Router<Arc<Api>> {
         .route(link::LOGOUT, post(login::log_out));
     for path in Action::PATHS {
         router = router.route(path, get(actions::form).post(actions::submit));
-    }
-    for (name, text) in MANUAL {
-        router = router.route(&format!("{}/{name}", link::MANUAL), get(async move || text));
     }
     for asset in assets::ALL {
         let headers =

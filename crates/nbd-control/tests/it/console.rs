@@ -1,5 +1,6 @@
 //! The web console over HTTP. `tests/api/console.rs` uses a browser.
 
+use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 use std::process::Command;
@@ -199,6 +200,8 @@ fn errors_are_pages_and_all_pages_have_the_policy() {
         ("/console/volumes/show", 400),
         ("/console/volumes/grow", 400),
         ("/console/volumes?label=x", 400),
+        ("/console/events?show=x", 400),
+        ("/console/manual/none", 404),
         ("/console/volumes?cursor=%FF", 400),
         ("/console/shards?page=18446744073709551615", 404),
         ("/console/nodes/drain?node=gone", 404),
@@ -298,11 +301,49 @@ fn an_outage_is_explained_and_not_shown_as_an_empty_cluster() {
     let start = fixture.get("/console");
     assert_eq!(start.status, 200);
     assert!(
-        start.body.contains("Shard 1 has no majority, so its volumes wait: c does not answer.")
+        start.body.contains("Node c does not answer. The volumes of shard 1 wait for a majority")
     );
     assert!(start.body.contains("Shard 1: start c; "), "{start:?}");
     let volumes = fixture.get("/console/volumes").body;
     assert!(volumes.contains("Shard 1 does not answer.") && !volumes.contains("no volumes"));
+}
+
+#[test]
+fn the_remedy_of_an_outage_leads_to_its_row_and_the_manual_has_no_dead_link() {
+    let fixture = Fixture::new(1, &[]);
+    fixture.shard_mode(0, Mode::NoLeader);
+    let first = "TROUBLESHOOTING.md";
+    assert!(fixture.get("/console").body.contains(&format!("/manual/{first}#shard_down")));
+    let rows = ["shard_down", "shard_degraded", "disk_slow", "CinderblockClusterIdConflict"];
+    let mut links = Vec::from(rows.map(|row| format!("{first}#{row}")));
+    let mut pages = BTreeMap::new();
+    while let Some(link) = links.pop() {
+        let (file, anchor) = link.split_once('#').unwrap_or((link.as_str(), "main"));
+        let html = pages.entry(file.to_owned()).or_insert_with(|| {
+            let page = fixture.get(&format!("/console/manual/{file}"));
+            assert!(page.status == 200 && !page.body.contains("| --- |"), "{link}");
+            for rest in page.body.split("href=\"").skip(1) {
+                let target = rest.split('"').next().unwrap();
+                if target.starts_with('#') {
+                    links.push(format!("{file}{target}"));
+                } else if !target.starts_with('/') && !target.starts_with("https://") {
+                    links.push(target.to_owned());
+                }
+            }
+            page.body
+        });
+        assert_eq!(html.matches(&format!(" id=\"{anchor}\"")).count(), 1, "{link}");
+    }
+    assert!(pages.contains_key("RECOVERY.md"));
+}
+
+#[test]
+fn the_search_field_hides_no_method_of_its_form_and_old_links_work() {
+    let fixture = Fixture::new(1, &[]);
+    for name in ["q", "contains"] {
+        let page = fixture.get(&format!("/console/volumes?{name}=db")).body;
+        assert!(page.contains("name=\"q\" value=\"db\"") && !page.contains("name=\"contains\""));
+    }
 }
 
 #[test]

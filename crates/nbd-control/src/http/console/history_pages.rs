@@ -6,7 +6,8 @@ use axum::extract::State;
 use axum::{Extension, Json};
 use nbd_api::{Event, History};
 use nbd_console::history_pages::{
-    CapacityPage, DeletedPage, EVENT_ROWS, EventsPage, HistoryPage, MARKED_KINDS, NodePage,
+    CapacityPage, DeletedPage, EVENT_ROWS, EventView, EventsPage, HistoryPage, MARKED_KINDS,
+    NodePage,
 };
 use nbd_console::{Frame, PAGE_ROWS};
 
@@ -95,12 +96,19 @@ pub(super) async fn events(
     given: Params,
 ) -> Answer {
     let [volume, node, cursor] = ["volume", "node", "cursor"].map(|name| text(&given, name));
-    let limit = PAGE_ROWS.to_string();
-    let asked =
-        params(&[("volume", &volume), ("node", &node), ("cursor", &cursor), ("limit", &limit)]);
+    let view = EventView::parse(&text(&given, "show"))
+        .ok_or_else(|| ErrorResponse::malformed("show", "must be all or warnings"))?;
+    let (limit, warnings) = (PAGE_ROWS.to_string(), (view == EventView::Warnings).to_string());
+    let asked = params(&[
+        ("volume", &volume),
+        ("node", &node),
+        ("warnings", &warnings),
+        ("cursor", &cursor),
+        ("limit", &limit),
+    ]);
     let (overview, events) = tokio::join!(survey(&api), events::list(api.clone(), asked));
     let frame = with_health(frame, &api, &overview);
-    Ok(html(&EventsPage { frame, volume, node, cursor, events: events?.0 }))
+    Ok(html(&EventsPage { frame, volume, node, cursor, view, events: events?.0 }))
 }
 
 pub(super) async fn capacity(api: Scope, Extension(frame): Extension<Frame>) -> Answer {

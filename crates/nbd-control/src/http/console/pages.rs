@@ -1,15 +1,17 @@
 //! Fetches the content of the pages that show the cluster.
 
+use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
-use nbd_api::{ClusterAddresses, NodeState, Page, ProblemType, Session, Shard, Snapshot};
+use nbd_api::{ClusterAddresses, History, NodeState, Page, ProblemType, Session, Shard, Snapshot};
 use nbd_console::history_pages::EVENT_ROWS;
 use nbd_console::pages::{
     ClientsPage, DETAILED_SHARDS_MAX, NodesPage, OperationsPage, ShardsPage, SnapshotGroupPage,
     StartPage, VolumePage, VolumeQuery, VolumesPage,
 };
 use nbd_console::upkeep_pages::{NotificationsPage, OperationPage, ProjectsPage};
-use nbd_console::{Frame, PAGE_ROWS, link};
+use nbd_console::{Frame, PAGE_ROWS, QUICK_REFRESH, REFRESH_HEADER, link};
+use nbd_model::ShardId;
 use nbd_model::limits::SNAPSHOTS_PER_VOLUME_MAX;
 use nbd_tls::Mode;
 
@@ -20,8 +22,8 @@ use crate::http::browser::host_of;
 use crate::http::input::{Params, Segments};
 use crate::http::problem::status_and_title;
 use crate::http::{
-    activity, nodes, operations, projects, receivers, sessions, snapshots, summary, volume_list,
-    volumes,
+    activity, history, nodes, operations, projects, receivers, sessions, snapshots, summary,
+    volume_list, volumes,
 };
 use crate::limits::OVERVIEW_DEADLINE;
 use crate::overview::Overview;
@@ -31,22 +33,46 @@ use crate::service::snapshot_groups;
 
 /// Never fails, because this page explains outages. Its cost does not depend on the number of
 /// volumes.
-pub(super) async fn start(api: Scope, Extension(frame): Extension<Frame>) -> Response {
+pub(super) async fn start(
+    api: Scope,
+    Extension(frame): Extension<Frame>,
+    headers: HeaderMap,
+) -> Response {
     if api.caller.project.is_some() {
         return Redirect::to(link::VOLUMES).into_response();
     }
     let time = api.list_deadline().min(OVERVIEW_DEADLINE);
-    let (overview, activity) = tokio::join!(survey(&api), activity::of_cluster(&api, time));
+    let (overview, activity, history, events) = tokio::join!(
+        survey(&api),
+        activity::of_cluster(&api, time),
+        last_hour(&headers, history::cluster(api.clone(), params(&[]))),
+        latest_events(&api, &[], PAGE_ROWS),
+    );
+    let nodes = nodes::page(&api, &overview).await.items;
     let frame = with_health(frame, &api, &overview);
     html(&StartPage {
         frame,
         cluster: summary::view(&api, &overview),
         health: overview.health(),
         shards: answering(&overview),
-        nodes: overview.nodes.keys().filter_map(|name| overview.node(name)).collect(),
+        nodes,
         operations: overview.running(),
+        events,
         activity: activity.ok(),
+        history,
+        plan: overview.plan,
     })
+}
+
+/// The history for the small charts. The page has a use without it.
+async fn last_hour(
+    headers: &HeaderMap,
+    history: impl Future<Output = Result<Json<History>, ErrorResponse>>,
+) -> Option<History> {
+    if headers.get(REFRESH_HEADER).is_some_and(|value| value == QUICK_REFRESH) {
+        return None;
+    }
+    Some(history.await.ok()?.0)
 }
 
 pub(super) async fn volumes(
@@ -56,6 +82,8 @@ pub(super) async fn volumes(
 ) -> Answer {
     let [prefix, contains, label, sort, cursor] = ["prefix", "contains", "label", "sort", "cursor"]
         .map(|name| given.one(name).unwrap_or_default());
+    // The form sends `q`. Bookmarks may have the name of the API's parameter.
+    let contains = given.one("q").unwrap_or(contains);
     let limit = PAGE_ROWS.to_string();
     let filters = [
         ("prefix", prefix),
@@ -88,16 +116,18 @@ pub(super) async fn volumes(
 
 pub(super) async fn volume(
     api: Scope,
+    headers: HeaderMap,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
     let name = required(&given, "name")?;
     let own = [("volume", name)];
-    let (overview, details, sessions, activity, events) = tokio::join!(
+    let (overview, details, sessions, activity, history, events) = tokio::join!(
         survey(&api),
         volumes::get(api.clone(), Segments(name.to_owned()), params(&[])),
         sessions(&api, name, ""),
         activity::of_volume(&api, name),
+        last_hour(&headers, history::volume(api.clone(), Segments(name.to_owned()), params(&[]))),
         latest_events(&api, &own, EVENT_ROWS),
     );
     let details = match (details, name.rsplit_once('@')) {
@@ -111,6 +141,7 @@ pub(super) async fn volume(
     let has_snapshots = details.snapshots.count > 0;
     Ok(html(&VolumePage {
         nbd: nbd_addresses(&api, &overview, &frame),
+        shard: overview.shard(ShardId(details.volume.shard)).and_then(Result::ok),
         events,
         frame,
         details,
@@ -118,6 +149,8 @@ pub(super) async fn volume(
         snapshots: if has_snapshots { snapshots(&api, name).await? } else { Vec::new() },
         shows_all_snapshots: given.one("snapshots") == Some("all"),
         activity: activity.ok(),
+        history,
+        plan: overview.plan,
     }))
 }
 

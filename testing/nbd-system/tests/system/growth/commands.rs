@@ -86,6 +86,28 @@ fn a_shared_disk_counts_once() {
     assert_eq!(capacity["usable"], free.min().unwrap() / 3);
 }
 
+// Goal: the console understands the messages of the real planner, and the events of real nodes.
+#[test]
+fn the_console_explains_the_loss_of_a_node() {
+    let (mut cluster, operator) = start();
+    operator.run("cluster set --placement auto", 0);
+    operator.run("volume create explained", 0);
+    cluster.at_mut(2).kill_9();
+    for (path, text) in [
+        ("", "with 2 of 3 copies."),
+        ("", "data-kind=\"node_down\""),
+        ("/nodes", "for nbd-1-3 to return."),
+        ("/volumes/show?name=explained", "2 of 3"),
+        ("/events?show=warnings", "nbd-1-3 is down"),
+    ] {
+        wait_until(text, || operator.page(path).contains(text));
+    }
+    operator.run("volume create later", 0);
+    wait_until("the event", || operator.page("/events").contains("volume=later"));
+    assert!(!operator.page("/events?show=warnings").contains("volume=later"));
+    assert_eq!(get(&operator.0, "events?warnings=true&limit=1")["items"][0]["warning"], true);
+}
+
 #[test]
 fn the_drain_of_a_dead_node_names_the_way_to_a_repair() {
     let (mut cluster, operator) = start();

@@ -26,7 +26,7 @@ fn ages_are_shown_and_old_copies_are_warnings() {
     assert_shows(&operator.run("volume show db", 0), &["Backup: 2020-01-01T00:00:00Z ("]);
     assert_shows(&operator.page(""), &["is overdue"]);
     for page in ["/volumes", "/volumes/show?name=web"] {
-        assert_shows(&operator.page(page), &["Last backup ", "Last standby copy "]);
+        assert_shows(&operator.page(page), &["Last backup<", "Last standby copy "]);
     }
 
     operator.run("volume set db --label cinderblock/backup-max-age=36500d", 0);

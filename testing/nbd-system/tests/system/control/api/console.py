@@ -17,6 +17,7 @@ from selenium.common.exceptions import WebDriverException
 from selenium.webdriver import ActionChains, Keys
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
+from selenium.webdriver.support.wait import WebDriverWait
 
 # Selenium must not download a browser, send statistics or reach its driver through a proxy.
 os.environ.update(SE_OFFLINE="true", SE_AVOID_STATS="true", no_proxy="*")
@@ -205,10 +206,23 @@ def watch_a_client() -> None:
         inspect()
 
 
+def use_a_phone() -> None:
+    emulate(390, "light")
+    find("tbody th a").click()
+    wait_for("#copies", "3 of 3")
+    assert not find("#snapshot-list").is_displayed()
+    browser.find_element(By.LINK_TEXT, "Snapshots").click()
+    wait_for("#snapshot-list", "monday")
+    assert not find("#menu").is_displayed()
+    find("[popovertarget]").click()
+    follow("Volumes", "Volumes")
+    emulate(1280, "light")
+
+
 def search_and_delete() -> None:
-    fill("[name=contains]", "other" + Keys.ENTER)
+    fill("[name=q]", "other" + Keys.ENTER)
     wait_for(".empty", "No volume matches.")
-    fill("[name=contains]", "it's" + Keys.ENTER)
+    fill("[name=q]", "it's" + Keys.ENTER)
     wait_for("tbody", "team=a")
     find("tbody th a").click()
     wait_for("h1", "<b>it's</b>")
@@ -341,6 +355,7 @@ def tell_of_an_outage() -> None:
     leader = browser.page_source.split('data-label="Leader">')[1].split("<")[0]
     ask(f"kill {leader}")
     follow("Events", "Events")
+    follow("Every event", "Events")
     wait_for("#events", "The new replica on spare has all data")
     wait_for("#events", f"A replica on {leader} was removed")
 
@@ -357,6 +372,12 @@ def tell_of_an_outage() -> None:
     wait_for_shape("w.*--.*w")
 
     follow("Events", "Events")
+    find("#events summary").click()
+    clock = find("#clock").text
+    WebDriverWait(browser, DEADLINE_S).until(lambda _: find("#clock").text != clock)
+    assert find("details[open] p").is_displayed(), "a refresh keeps an incident open"
+    inspect()
+    browser.get(f"{SERVER}/console/events?show=all")
     story = "\n".join(reversed(find("#events").text.splitlines()))
     chapters = [
         "Created the volume",
@@ -374,6 +395,9 @@ def tell_of_an_outage() -> None:
     writes = find(".chart path.c2").get_attribute("d") or ""
     assert writes.count("M") > 1, f"the line must break at the outage: {writes}"
     assert find(".chart path.warn").get_attribute("d"), "the chart must mark the dead node"
+    ActionChains(browser).move_to_element(find(".chart")).perform()
+    wait_for("#pointer p", "Writes: ")
+    find("h1").click()
     inspect()
     for page in ["nodes/show?node=spare", "volumes/show?name=db", "capacity", "nodes", "shards"]:
         browser.get(f"{SERVER}/console/{page}")
@@ -385,14 +409,18 @@ def lose_nodes() -> None:
     watch_for("#sentence", HEALTHY)
     leader = browser.page_source.split('data-label="Leader">')[1].split("<")[0]
     ask(f"kill {leader}")
-    watch_for("#sentence", f"Shard 0 is degraded but serves I/O: {leader} does not answer.")
+    watch_for("#sentence", f"Node {leader} does not answer. The volume works, with 2 of 3 copies.")
     watch_for("#remedies", f"start {leader}")
     inspect()
     second = "nbd-1-2" if leader == "nbd-1-1" else "nbd-1-1"
     ask(f"kill {second}")
     both = " and ".join(sorted([leader, second]))
-    watch_for("#sentence", f"Shard 0 has no majority, so its volumes wait: {both} do not answer.")
+    watch_for("#sentence", f"Nodes {both} do not answer. All volumes wait")
     inspect()
+    follow("What to do", "Troubleshooting")
+    wait_for("tr:has(:target)", "shard_down")
+    inspect()
+    browser.get(f"{SERVER}/console")
 
 
 def check_log() -> None:
@@ -406,6 +434,7 @@ def do_daily_work() -> None:
     grow()
     take_and_delete_snapshots()
     watch_a_client()
+    use_a_phone()
     search_and_delete()
     clone_rename_and_undelete()
     lose_nodes()
