@@ -21,7 +21,10 @@ impl Repairer {
         for (wanted, copy) in self.fetch_by_checksum(reader.shard(), wanted).await {
             let (key, version) = ((wanted.volume, chunk_of(wanted.block)), wanted.min_last_index);
             // A newer block can have the same checksum. No replay would correct it in a snapshot.
-            if copy.last_index != version && reader.has_snapshot_after(key.0, version) {
+            // A peer that is ahead may have a snapshot which this replica does not know yet.
+            let is_ahead = copy.last_index > reader.applied();
+            if copy.last_index != version && (is_ahead || reader.has_snapshot_after(key.0, version))
+            {
                 continue;
             }
             let of_chunk = histories.iter_mut().filter(|history| history.key() == key);

@@ -187,6 +187,31 @@ async fn older_content_with_the_same_checksum_is_no_copy() {
     assert_eq!(pair.repairer.fetch(volume, &damaged).await.unwrap(), [new]);
 }
 
+// Goal: a snapshot may lie between the two writes, and would get the later block for good.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resync_sends_no_later_content_with_the_same_checksum() {
+    let mut pair = Pair::new(1).await;
+    pair.write_part(0, &sealed_block(1));
+    pair.node.checkpoints.attempt().await;
+    pair.damage_all(16);
+    let (seq, volume, reader) = (pair.peer.seq + 1, pair.volume, &pair.node.reader);
+    pair.peer.apply(&encode_write(SESSION, Epoch::FIRST, seq, volume, 0, &sealed_block(2)));
+    let mut sent = [reader.stored().read_for_resync((volume, ChunkIndex(0))).unwrap()];
+    pair.repairer.repair_histories(reader, &mut sent).await;
+    assert_eq!(sent[0].current.as_ref().unwrap().damaged & 1, 1, "the block was replaced");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resync_replaces_older_content_with_the_same_checksum() {
+    let mut pair = Pair::new(1).await;
+    pair.write_part(0, &sealed_block(1));
+    let (seq, volume) = (pair.peer.seq + 1, pair.volume);
+    pair.peer.apply(&encode_write(SESSION, Epoch::FIRST, seq, volume, 0, &sealed_block(2)));
+    let offer = pair.peer.offer(1, pair.peer.serve().await.0).await;
+    resync(&pair.node.driver(0).0, offer).await;
+    assert_eq!(pair.read(0, BLOCK), (Vec::new(), sealed_block(2)));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_peer_repairs_a_chunk_of_the_same_version() {
     let mut pair = Pair::new(1).await;
