@@ -316,8 +316,10 @@ impl Storage for LogCache {
             return Ok(arrived);
         }
         assert!(context.can_async(), "unapplied entry {low} is not in memory");
-        if fetches.waiting.len() < FETCHES_MAX {
-            if fetches.waiting.iter().all(|(first, _)| *first != low) {
+        // Each proposal repeats the request of a lagging follower, but others need room too.
+        let repeats = fetches.waiting.iter().filter(|(first, _)| *first == low).count();
+        if fetches.waiting.len() < FETCHES_MAX && repeats < FETCHES_MAX / 4 {
+            if repeats == 0 {
                 let last = LogIndex(high.min(window_first) - 1);
                 fetches.wanted.push(Fetch { first: LogIndex(low), last, bytes_max });
             }

@@ -137,6 +137,16 @@ fn evicted_entries_are_fetched() {
 }
 
 #[test]
+fn a_slow_fetch_leaves_room_for_other_followers() {
+    let mut cache = ten(0);
+    cache.applied_to(10);
+    for low in std::iter::repeat_n(1, FETCHES_MAX).chain([5]) {
+        assert!(read(&cache, low, 11, 1).is_err());
+    }
+    assert_eq!(cache.take_fetches().len(), 2);
+}
+
+#[test]
 fn open_fetches_are_bounded() {
     let mut cache = ten(0);
     cache.applied_to(10);
