@@ -1,5 +1,5 @@
 //! Decides when the node is ready: each replica must vote, and must have every entry that was
-//! committed when the replica started.
+//! committed a moment ago.
 //!
 //! Rolling restarts wait for readiness. A replica that is still copying data does not count towards
 //! a majority, so stopping a second replica would stop the shard.
@@ -8,7 +8,7 @@
 //! Replicas that the node adds later do not count.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nbd_front::Route;
 use nbd_model::{Formation, LogIndex};
@@ -28,6 +28,9 @@ const CHECK_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Timeout for asking another node for the commit index.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a commit index counts as recent. Clients can write gigabytes during a long catch-up.
+const COMMIT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Tracks whether one local replica has caught up.
 #[derive(Debug)]
@@ -78,14 +81,15 @@ impl CatchUp {
         caught_up.release();
     }
 
-    /// Whether the replica votes and has applied all entries up to `wanted`. The first reply of the
-    /// leader sets `wanted` to the commit index.
-    async fn has_caught_up(&self, wanted: &mut Option<LogIndex>) -> bool {
+    /// Whether the replica votes and has applied all entries up to `wanted`. That is the leader's
+    /// commit index, with the time of the reply.
+    async fn has_caught_up(&self, wanted: &mut Option<(LogIndex, Instant)>) -> bool {
         let group = &self.group;
         if group.route().borrow().serving || self.removed.contains(group.shard()) {
             // A leader has all entries, and a removed replica needs none.
             return true;
         }
+        wanted.take_if(|(_, at)| at.elapsed() > COMMIT_AGE_MAX);
         if wanted.is_none() || !group.status().voter {
             let Some(reply) = self.members().await else { return false };
             let directory = self.identity.directory;
@@ -94,9 +98,9 @@ impl CatchUp {
             if group.reader().formation().is_some_and(is_gone) {
                 return true;
             }
-            wanted.get_or_insert(LogIndex(reply.committed));
+            wanted.get_or_insert_with(|| (LogIndex(reply.committed), Instant::now()));
         }
-        group.status().voter && wanted.is_some_and(|wanted| group.reader().applied() >= wanted)
+        group.status().voter && wanted.is_some_and(|(wanted, _)| group.reader().applied() >= wanted)
     }
 
     /// Fetches the member list from the leader, directly or through another member.
