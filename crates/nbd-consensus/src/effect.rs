@@ -221,6 +221,9 @@ pub struct PeerStatus {
     pub snapshot: bool,
     /// Whether the follower answers, but has lacked the same committed entry for seconds.
     pub stalled: bool,
+    /// The peer is active, but so far behind that its entries come from the caller's backlog. Only
+    /// the caller sets this.
+    pub replaying: bool,
 }
 
 /// The part of [`RaftStatus`] that is cheap enough to read after every step.

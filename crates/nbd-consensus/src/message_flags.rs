@@ -14,7 +14,10 @@
 //!
 //! The flags use the field `deprecated_priority`. raft-rs uses this field only in vote requests,
 //! and earlier versions ignore it in all other messages.
+//!
+//! A heartbeat also names the first entry that some member needs, in its unused field `index`.
 
+use nbd_model::LogIndex;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::config::ReadMode;
@@ -44,6 +47,18 @@ pub(crate) const fn set_lease_flags(message: &mut Message, read_mode: ReadMode) 
         ) => message.deprecated_priority = HOLDS_NO_LEASE,
         _ => {}
     }
+}
+
+/// Says in a heartbeat that some member needs all entries above this one.
+pub(crate) fn set_needed_above(message: &mut Message, above: Option<LogIndex>) {
+    if message.msg_type == MessageType::MsgHeartbeat {
+        message.index = above.map_or(0, |above| above.0 + 1);
+    }
+}
+
+/// Reads what [`set_needed_above`] has written. Earlier versions write nothing.
+pub(crate) fn needed_above(heartbeat: &Message) -> Option<LogIndex> {
+    heartbeat.index.checked_sub(1).map(LogIndex)
 }
 
 /// Flags a heartbeat as going to the second of two voters.

@@ -182,6 +182,7 @@ pub(crate) struct CheckpointMetrics {
     live: Gauge,
     max: Gauge,
     slots: Gauge,
+    backlog: Gauge,
     available: Gauge,
 }
 
@@ -193,6 +194,7 @@ impl CheckpointMetrics {
             live: gauge!("log_live_bytes"),
             max: gauge!("log_max_bytes"),
             slots: gauge!("log_slot_bytes"),
+            backlog: gauge!("backlog_bytes"),
             available: gauge!("store_available_bytes"),
         }
     }
@@ -206,6 +208,7 @@ impl CheckpointMetrics {
     /// Updates the gauges for log size and free space.
     pub(crate) fn gauges(&self, segments: &SegmentPool, space: &SpaceGauge, lent_slots: u64) {
         self.slots.set(float(lent_slots * nbd_model::limits::CHUNK_BYTES));
+        self.backlog.set(float(space.backlog_bytes()));
         self.live.set(float(segments.live_bytes()));
         self.max.set(float(segments.bytes_max()));
         self.available.set(float(space.available_bytes()));

@@ -161,10 +161,15 @@ pub struct Tuning {
     )]
     pub snapshots_when_full: SnapshotsWhenFull,
 
-    /// Extra log to keep for replicas that fall behind. A replica that is further behind copies the
-    /// changed chunks instead. Capped at a quarter of the maximum log size; 0 keeps nothing.
+    /// Extra log to keep for replicas that fall behind. Older entries move to the backlog. Capped
+    /// at a quarter of the maximum log size; 0 keeps nothing, and no backlog.
     #[arg(long, env = "NBD_LOG_RETENTION_BYTES", default_value = "256MiB", value_name = "SIZE")]
     pub log_retention_bytes: ByteSize,
+
+    /// Maximum disk space for the writes that absent or copying replicas have missed. Only free
+    /// space is used. A replica that is further behind copies the changed chunks; 0 turns it off.
+    #[arg(long, env = "NBD_BACKLOG_BYTES_MAX", default_value = "1TiB", value_name = "SIZE")]
+    pub backlog_bytes_max: ByteSize,
 
     /// How the leader confirms reads. `lease` answers locally while the leader holds a lease.
     /// `quorum` asks a majority for each read, and needs no clocks. `exclusive` uses the lease only
@@ -247,6 +252,11 @@ impl Tuning {
         self.log_bytes_max.bytes() / 16
     }
 
+    /// The limit for backlogs. Entries reach a backlog only through the log's retention.
+    pub(crate) const fn backlog_bytes(&self) -> u64 {
+        if self.log_retention_bytes.bytes() == 0 { 0 } else { self.backlog_bytes_max.bytes() }
+    }
+
     /// Returns the flags that pass these settings to another process. Omits default values.
     #[must_use]
     pub fn flags(&self) -> Vec<String> {
@@ -261,7 +271,7 @@ impl Tuning {
     }
 
     /// Returns the name and the command-line value of each flag.
-    fn settings(&self) -> [(&'static str, String); 22] {
+    fn settings(&self) -> [(&'static str, String); 23] {
         [
             ("connections-max", self.connections_max.to_string()),
             ("request-bytes-max", self.request_bytes_max.to_string()),
@@ -274,6 +284,7 @@ impl Tuning {
             ("capacity", self.capacity.to_string()),
             ("snapshots-when-full", self.snapshots_when_full.to_string()),
             ("log-retention-bytes", self.log_retention_bytes.to_string()),
+            ("backlog-bytes-max", self.backlog_bytes_max.to_string()),
             ("read-mode", self.read_mode.to_string()),
             ("resync-bytes-per-second", self.resync_bytes_per_second.to_string()),
             ("flatten-bytes-per-second", self.flatten_bytes_per_second.to_string()),

@@ -19,6 +19,8 @@
 //! | `raft_role` | `shard` | 1 on the leader, otherwise 0 |
 //! | `raft_term`, `raft_committed`, `raft_applied` | `shard` | current term and indexes |
 //! | `checkpoint_seconds` | | duration of a checkpoint |
+//! | `backlog_bytes` | | disk space of the writes that other replicas have missed |
+//! | `backlog_sent_bytes_total` | | bytes of these writes that were sent |
 //! | `log_slot_bytes` | | bytes of the data file that the log holds for direct writes |
 //! | `checkpoint_bytes_total` | | bytes flushed from the log to the data file |
 //! | `store_available_bytes` | | space for new data, excluding the reserve |
@@ -78,6 +80,7 @@ pub(crate) fn describe() {
         ("log_write_bytes_total", "Entry data written to the log."),
         ("checkpoint_bytes_total", "Bytes flushed from the log to the data file."),
         ("resync_received_bytes_total", "Bytes of chunks received to catch up."),
+        ("backlog_sent_bytes_total", "Bytes of missed writes sent to replicas that catch up."),
         ("resync_chunks_total", "Chunks received to catch up."),
         ("integrity_repaired_blocks_total", "Blocks repaired from another replica's copy."),
         ("integrity_unrepairable_total", "Blocks without an intact copy on any replica."),
@@ -102,6 +105,7 @@ pub(crate) fn describe() {
     }
     for (name, help) in [
         ("log_live_bytes", "Size of the log's segments in use."),
+        ("backlog_bytes", "Disk space of the writes that other replicas have missed."),
         ("log_slot_bytes", "Bytes of the data file that the log holds for direct writes."),
         ("log_max_bytes", "Limit of the log's size."),
         ("log_write_pending_seconds", "How long the current write of the log has been running."),

@@ -38,6 +38,11 @@ pub enum ReplicaEvent<R> {
     },
     /// The entries of [`Actions::read_back`], or none if the log could not be read.
     ReadBack(Vec<Entry>),
+    /// The request of [`Actions::save`] has ended.
+    Saved {
+        /// Whether the save succeeded.
+        is_ok: bool,
+    },
     /// A checkpoint is durable.
     Checkpointed(Checkpointed),
     /// The connection to the leader broke. The leader may still be alive.
@@ -121,7 +126,7 @@ pub enum ReplicaReply {
 pub struct FetchPlan {
     /// The first requested entry.
     pub first: LogIndex,
-    /// The locations of the entries; empty if the log no longer has them.
+    /// The locations of the entries; empty if at most the backlog has them.
     pub locations: Vec<EntryLocation>,
 }
 
@@ -157,6 +162,8 @@ pub struct Actions<R> {
     pub fetch: Vec<FetchPlan>,
     /// Entries to read for relocation to the end of the log.
     pub read_back: Option<Vec<EntryLocation>>,
+    /// Entries to copy to the replica's backlog, with [`nbd_store::Backlog::save`].
+    pub save: Option<Vec<EntryLocation>>,
     /// Set after a relocation, so that the log can free old copies of unapplied entries.
     pub log_tail: Option<LogTail>,
     /// The leader has compacted entries that this replica needs, so a resync is required.
@@ -177,7 +184,7 @@ pub struct Actions<R> {
     pub commit_times: Vec<Duration>,
     /// The node's log should retain entries above this index.
     pub keep_above: Option<LogIndex>,
-    /// Whether this replica leads, and a follower may need retained entries. Reported periodically.
+    /// Whether another member may need retained entries. Reported periodically.
     pub has_lagging_follower: Option<bool>,
     /// A checkpoint is needed soon, even if nothing has changed since the last one.
     pub checkpoint_wanted: bool,
@@ -195,6 +202,7 @@ impl<R> Default for Actions<R> {
             answers: Vec::new(),
             fetch: Vec::new(),
             read_back: None,
+            save: None,
             log_tail: None,
             snapshot_offered: None,
             install: None,

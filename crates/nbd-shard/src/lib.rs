@@ -45,5 +45,5 @@ pub use event::{
     Actions, Checkpointed, FetchPlan, InstallPlan, LogTail, Persisted, ReplicaEvent, ReplicaReply,
 };
 pub use log_write::LogWrite;
-pub use recovered::{log_kind, raft_kind};
+pub use recovered::{from_backlog, log_kind, raft_kind};
 pub use replica::ShardReplica;

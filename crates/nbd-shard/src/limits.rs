@@ -27,8 +27,11 @@ pub const OPENING_COMMANDS_MAX: usize = 4096;
 /// Maximum bytes proposed in one step: about the size of one durable log write.
 pub const PROPOSE_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum entries retained for lagging followers. Each takes 48 bytes of memory.
+/// Maximum entries that the log retains for followers. Each takes 48 bytes of memory.
 pub const KEPT_ENTRIES_MAX: usize = 262_144;
+
+/// Maximum bytes that one request copies to the backlog. A flush of the log may wait behind them.
+pub const SAVE_BYTES_MAX: u64 = 1536 << 10;
 
 /// Ticks between updates of the log retention.
 pub const RETENTION_TICKS: u32 = 40;

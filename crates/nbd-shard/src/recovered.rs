@@ -3,7 +3,7 @@
 use nbd_consensus::{Entry, EntryKind as RaftKind, HardState, RecoveredGroup};
 use nbd_log::log::EntryKind;
 use nbd_model::ReplicaId;
-use nbd_store::{RaftRecovered, TailEntry};
+use nbd_store::{BacklogEntry, RaftRecovered, TailEntry};
 
 /// Converts a stored entry kind to its consensus equivalent.
 #[must_use]
@@ -13,6 +13,18 @@ pub const fn raft_kind(kind: EntryKind) -> RaftKind {
         EntryKind::ConfChange => RaftKind::ConfChange,
         EntryKind::ConfChangeV2 => RaftKind::ConfChangeV2,
     }
+}
+
+/// Converts the entries of a backlog to their consensus equivalents.
+#[must_use]
+pub fn from_backlog(entries: Vec<BacklogEntry>) -> Vec<Entry> {
+    let convert = |BacklogEntry { index, term, kind, data }| Entry {
+        index,
+        term,
+        kind: raft_kind(kind),
+        data,
+    };
+    entries.into_iter().map(convert).collect()
 }
 
 /// Converts a consensus entry kind to its stored equivalent.

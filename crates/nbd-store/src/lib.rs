@@ -26,6 +26,7 @@
 //! - `chunk`: the data file, its slots, the metadata database, and the versions of snapshots.
 //! - [`checkpoint`]: flushing, and the rules that make it safe.
 //! - [`transfer`]: the data that replicas exchange for resync, scrub and repair.
+//! - `backlog`: [`Backlog`], which keeps old entries for members that are away.
 //! - [`space`]: space reservation for mutations.
 //! - [`limits`]: sizes and limits, with their reasons.
 //!
@@ -38,6 +39,7 @@
 #![warn(missing_docs)]
 
 mod assigned_id;
+mod backlog;
 pub mod checkpoint;
 mod chunk;
 mod damaged;
@@ -65,6 +67,7 @@ mod tables;
 pub mod transfer;
 
 pub use assigned_id::AssignedIdFile;
+pub use backlog::{Backlog, BacklogEntry};
 pub use checkpoint::{
     CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, FormError, Pace, PacePlan,
     PartialDamagePolicy, Progress, PruneScan, ReceiveError, SpaceWaits, Speed,

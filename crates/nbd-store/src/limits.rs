@@ -180,3 +180,13 @@ pub const REPLICA_IDS_SKIPPED: u64 = 1000;
 /// Volume ids that a forced recovery skips. Must exceed the number of volumes that the lost
 /// majority created without the survivor's knowledge. The ids suffice for 4096 recoveries.
 pub const VOLUME_IDS_SKIPPED: u32 = 1 << 20;
+
+/// Size of a batch in a backlog, unless one entry is larger: that of a Raft message. Each batch
+/// takes 16 bytes of memory.
+pub const BACKLOG_BATCH_BYTES: usize = 256 << 10;
+
+/// The share of the file system that backlogs leave free. Kubernetes evicts pods below it.
+pub const BACKLOG_FREE_PERCENT: u64 = 10;
+
+/// Released backlog files to delete at once while space is plentiful. A checkpoint may wait for it.
+pub const BACKLOG_DELETIONS_MAX: usize = 8;

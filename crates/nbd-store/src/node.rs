@@ -4,6 +4,7 @@
 //!   lock        held while the node runs
 //!   identity    whose directory this is (see `identity`)
 //!   log/        the node log (see nbd-log)
+//!   backlog/    old entries for members that are away; each start empties it (see `backlog`)
 //!   meta.redb   chunk locations, volumes, sessions (see `chunk::database`)
 //!   data        chunks, in slots of 64 KiB
 //!   spare       4 MiB that let a deletion finish on a full disk (see `checkpoint::spare`)
@@ -300,6 +301,7 @@ impl NodeStore {
         crate::damaged::finish_discarding(&*disk, &options, &mut rng)?;
         let StoreOptions { cluster, node, segment_bytes, .. } = &options;
         let identity = Identity::open(&*disk, cluster, node, *segment_bytes, &mut rng)?;
+        crate::backlog::delete_leftovers(&*disk);
         let mut checkpoint = LastCheckpoint::open(&disk, &wanted, choice, &options)?;
         let (log, mut scans) = open_log(&disk, &options, &identity, rng, &checkpoint.records)?;
         checkpoint.restore_loans(&log.segments)?;

@@ -8,6 +8,8 @@
 //!   claimed = chunks in the overlays (each may need a slot) + reservations not yet applied
 //! ```
 //!
+//! Backlogs count as free disk space, because they shrink whenever the data file grows.
+//!
 //! `claimed` is an upper bound, because most changed chunks already have a slot. While `claimed`
 //! fits, a reservation takes a few atomic operations. Otherwise the mutation's chunks and the
 //! pending chunks are looked up one by one.
@@ -26,9 +28,10 @@ use nbd_log::log::SegmentPool;
 use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use nbd_planted::{Fault, is_planted};
 
+use crate::backlog::BacklogPool;
 use crate::limits::{
-    GROWTH_SLOTS, HOLE_ROWS_PER_SLOT, LOGS_PER_DISK, META_BYTES_PER_CHUNK, META_HEADROOM_BYTES,
-    META_HEADROOM_BYTES_MIN, REPLICAS_PER_DISK, SPARE_SLOTS,
+    BACKLOG_FREE_PERCENT, GROWTH_SLOTS, HOLE_ROWS_PER_SLOT, LOGS_PER_DISK, META_BYTES_PER_CHUNK,
+    META_HEADROOM_BYTES, META_HEADROOM_BYTES_MIN, REPLICAS_PER_DISK, SPARE_SLOTS,
 };
 
 /// The kind of a mutation, which determines the space that it needs.
@@ -99,6 +102,9 @@ pub struct SpaceStatus {
 pub struct SpaceGauge {
     disk: Arc<dyn Disk>,
     segments: Arc<SegmentPool>,
+    backlogs: Arc<BacklogPool>,
+    /// See [`Self::set_backlog_bytes_max`].
+    backlog_bytes_max: AtomicU64,
     /// Disk space that reservations never use.
     reserve_bytes: u64,
     /// The same as a share of the file system. The larger amount counts.
@@ -239,6 +245,8 @@ impl SpaceGauge {
         reserve_bytes: u64,
     ) -> io::Result<Self> {
         let gauge = Self {
+            backlogs: Arc::new(BacklogPool::new(Arc::clone(&disk), Arc::clone(&segments))),
+            backlog_bytes_max: AtomicU64::new(0),
             disk,
             segments,
             reserve_bytes: reserve_bytes.max(META_HEADROOM_BYTES),
@@ -267,6 +275,43 @@ impl SpaceGauge {
         self.refresh()
     }
 
+    /// Limits the total size of the node's backlogs, from the next [`Self::limit_backlogs`] on. The
+    /// default, 0, turns them off.
+    pub fn set_backlog_bytes_max(&self, bytes: u64) {
+        self.backlog_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The disk space that the node's backlogs take.
+    #[must_use]
+    pub fn backlog_bytes(&self) -> u64 {
+        self.backlogs.bytes()
+    }
+
+    pub(crate) fn backlogs(&self) -> Arc<BacklogPool> {
+        Arc::clone(&self.backlogs)
+    }
+
+    /// Shrinks the backlogs to half of the disk's surplus, and deletes released files. The other
+    /// half is for programs and nodes that do not know of the backlogs. **Blocks.**
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn limit_backlogs(&self) -> io::Result<()> {
+        let total = self.total_slots.load(Ordering::Relaxed) * CHUNK_BYTES;
+        let margin = total / 100 * BACKLOG_FREE_PERCENT + self.segments.bytes_max();
+        let surplus = self.free_disk_bytes()?.saturating_sub(margin);
+        self.backlogs.limit_to(self.backlog_bytes_max.load(Ordering::Relaxed).min(surplus / 2));
+        Ok(())
+    }
+
+    /// The bytes by which the data file may grow.
+    fn free_disk_bytes(&self) -> io::Result<u64> {
+        // Set aside space for the log's growth, so that the log never runs out first.
+        let kept = self.kept_free() + self.segments.unreserved_bytes();
+        let available = self.disk.space_available()?;
+        Ok(available.saturating_add(self.backlogs.bytes()).saturating_sub(kept))
+    }
+
     fn kept_free(&self) -> u64 {
         let hundredth = self.total_slots.load(Ordering::Relaxed) * CHUNK_BYTES / 100;
         let share = hundredth.saturating_mul(self.reserve_percent.load(Ordering::Relaxed));
@@ -280,19 +325,19 @@ impl SpaceGauge {
     /// An I/O error.
     pub fn refresh(&self) -> io::Result<()> {
         self.total_slots.store(self.disk.space_total()? / CHUNK_BYTES, Ordering::Relaxed);
-        // Set aside space for the log's growth, so that the log never runs out first.
-        let kept = self.kept_free() + self.segments.unreserved_bytes();
-        let bytes = self.disk.space_available()?.saturating_sub(kept);
+        let bytes = self.free_disk_bytes()?;
         self.disk_slots.store(bytes / (CHUNK_BYTES + META_BYTES_PER_CHUNK), Ordering::Relaxed);
         Ok(())
     }
 
     /// Like [`Self::refresh`]. If the disk may fill up soon, first allocates the space by which the
     /// log may grow. Other nodes on the file system would otherwise count this space as theirs.
+    /// Also calls [`Self::limit_backlogs`].
     ///
     /// # Errors
     /// An I/O error.
     pub fn reserve_log_and_refresh(&self) -> io::Result<()> {
+        self.limit_backlogs()?;
         let logs = (self.segments.bytes_max() / CHUNK_BYTES + GROWTH_SLOTS) * LOGS_PER_DISK;
         let is_short =
             self.disk_slots.load(Ordering::Relaxed) < logs + self.claimed() * REPLICAS_PER_DISK;

@@ -258,6 +258,8 @@ pub struct Profile {
     pub log_cache_bytes: usize,
     /// Bytes of log kept for lagging followers, assigned to the nodes round-robin.
     pub retention_bytes: Vec<u64>,
+    /// The limit for the backlogs of each node; 0 turns them off.
+    pub backlog_bytes: u64,
     /// Mean time between two checkpoints of a node.
     pub checkpoint_interval: Nanos,
     /// Maximum delay of one resync step at either end: a lookup, or the wait for the checkpoint
@@ -305,6 +307,9 @@ impl Profile {
             profile.split_reads(&mut rng);
         }
         profile.maybe_add_situation(&mut rng);
+        if seed % 4 == 2 {
+            profile.backlog_bytes = 2 * profile.segment_bytes;
+        }
         profile.maybe_add_snapshots(seed);
         profile
     }
@@ -352,6 +357,7 @@ impl Profile {
             drift: if rng.chance(700_000) { Drift::Any } else { Drift::None },
             log_cache_bytes: if rng.chance(500_000) { 0 } else { 1 << 20 },
             retention_bytes: vec![[0, 64 << 10, 1 << 20][rng.random_range(0..3)]],
+            backlog_bytes: 0,
             checkpoint_interval: rng.span(30 * MILLISECOND, 2 * SECOND),
             transfer_delay_max: 3 * MILLISECOND,
             page_chunks: 2,
@@ -381,7 +387,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 37] = [
+    pub const NAMES: [&'static str; 38] = [
         "calm",
         "elections",
         "cut",
@@ -418,6 +424,7 @@ impl Profile {
         "sources",
         "direct",
         "megabytes",
+        "backlogs",
         "groups",
     ];
 
@@ -461,6 +468,7 @@ impl Profile {
     /// | `sources` | like `histories` or `flattens`, and the source of a resync loses its disk |
     /// | `direct` | large and small writes while nodes lose power, and followers lag |
     /// | `megabytes` | like `direct`, with writes of up to 1 MiB |
+    /// | `backlogs` | absent and new replicas replay backlogs, while leaders change and disks fill |
     /// | `groups` | cuts across shards, whose calls arrive late, twice or never |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {

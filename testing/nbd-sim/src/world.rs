@@ -325,6 +325,7 @@ impl World {
             | ScheduledEvent::Raft { node, .. }
             | ScheduledEvent::ConnectionLost { node, .. }
             | ScheduledEvent::Fetched { node, .. }
+            | ScheduledEvent::Save { node, .. }
             | ScheduledEvent::ReadBack { node, .. }
             | ScheduledEvent::Read { node, .. }
             | ScheduledEvent::ReadDone { node, .. }
@@ -373,6 +374,9 @@ impl World {
             }
             ScheduledEvent::Fetched { node, incarnation, shard, plan } => {
                 self.on_fetched(node, incarnation, shard, &plan);
+            }
+            ScheduledEvent::Save { node, incarnation, shard, entries } => {
+                self.on_save(node, incarnation, shard, &entries);
             }
             ScheduledEvent::ReadBack { node, incarnation, shard, locations } => {
                 self.on_read_back(node, incarnation, shard, &locations);
@@ -465,6 +469,10 @@ impl World {
         for plan in actions.fetch {
             let wait = self.read_delay();
             self.schedule.after(wait, ScheduledEvent::Fetched { node, incarnation, shard, plan });
+        }
+        if let Some(entries) = actions.save {
+            let wait = self.write_delay();
+            self.schedule.after(wait, ScheduledEvent::Save { node, incarnation, shard, entries });
         }
         if let Some(locations) = actions.read_back {
             let wait = self.read_delay();

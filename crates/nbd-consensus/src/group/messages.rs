@@ -116,6 +116,9 @@ impl Group {
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
         if leads && message.term >= term {
+            if message.msg_type == MessageType::MsgHeartbeat {
+                self.needed_above = message_flags::needed_above(message);
+            }
             let ignores =
                 is_planted(Fault::ForeignLeaseIgnored) && self.config.read_mode == ReadMode::Quorum;
             self.election_timer

@@ -54,6 +54,7 @@ impl Group {
         let mut encoder = codec::Encoder::default();
         let voters = self.members.current().voters();
         for mut message in immediate {
+            message_flags::set_needed_above(&mut message, self.needed_above);
             message_flags::set_lease_flags(&mut message, self.config.read_mode);
             if voters.len() == 2 && voters.iter().any(|voter| voter.get() == message.to) {
                 message_flags::set_two_voters(&mut message);

@@ -27,6 +27,17 @@ impl Group {
         known && !self.is_leader() && !self.log_covers(index.0, term.0)
     }
 
+    /// As leader, tells the followers that some member needs all entries above this one.
+    pub const fn announce_needed(&mut self, above: Option<LogIndex>) {
+        self.needed_above = above;
+    }
+
+    /// What the last leader has passed to [`Self::announce_needed`].
+    #[must_use]
+    pub const fn needed_above(&self) -> Option<LogIndex> {
+        self.needed_above
+    }
+
     /// Whether the shard has a state before its log, which this replica lacks.
     pub(super) fn awaits_first_resync(&self) -> bool {
         self.config.needs_first_resync && self.raw.raft.raft_log.last_index() == 0

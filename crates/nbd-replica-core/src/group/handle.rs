@@ -52,6 +52,7 @@ pub(super) enum ControlEvent {
     PeerMoved,
     Checkpointed(Checkpointed),
     ReadBack(Vec<nbd_consensus::Entry>),
+    Saved { is_ok: bool },
     Fetched { first: LogIndex, entries: Vec<nbd_consensus::Entry> },
     Transfer(ReplicaId),
     ResyncReady(Box<ShardSnapshot>),
@@ -447,6 +448,10 @@ impl GroupHandle {
         entries: Vec<nbd_consensus::Entry>,
     ) -> Result<(), GroupStopped> {
         self.notify(ControlEvent::ReadBack(entries)).await
+    }
+
+    pub(crate) async fn saved(&self, is_ok: bool) -> Result<(), GroupStopped> {
+        self.notify(ControlEvent::Saved { is_ok }).await
     }
 
     async fn send_request(&self, request: GroupRequest) -> Result<(), GroupStopped> {

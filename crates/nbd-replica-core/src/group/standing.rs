@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use nbd_model::{NodeName, ReplicaId};
+use nbd_model::{LogIndex, NodeName, ReplicaId};
 use nbd_store::Supersession;
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
@@ -17,6 +17,7 @@ pub struct Standing {
     superseded: AtomicU64,
     why: RwLock<Option<Supersession>>,
     is_unchecked_copy: AtomicBool,
+    replayed: AtomicU64,
     conflicts: RwLock<BTreeMap<NodeName, Conflict>>,
     /// See [`GroupHandle::ended`](super::handle::GroupHandle::ended).
     pub(super) ended: CancellationToken,
@@ -50,6 +51,15 @@ impl Standing {
 
     pub fn set_unchecked_copy(&self, is_unchecked: bool) {
         self.is_unchecked_copy.store(is_unchecked, Ordering::Relaxed);
+    }
+
+    /// The last entry that this replica has applied as a learner far behind its leader.
+    pub fn replayed(&self) -> LogIndex {
+        LogIndex(self.replayed.load(Ordering::Relaxed))
+    }
+
+    pub fn note_replayed(&self, applied: LogIndex) {
+        self.replayed.store(applied.0, Ordering::Relaxed);
     }
 
     /// Records which replica of `node` conflicts with this one, if any. True if that is new.

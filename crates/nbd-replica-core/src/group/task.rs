@@ -41,7 +41,7 @@ use super::handle::{ControlEvent, GroupHandle, GroupMailbox, GroupRequest, Group
 use crate::disk::failure::Failure;
 use crate::disk::log_thread::{LogHandle, LogJob};
 use crate::disk::space::NodeSpace;
-use crate::disk::space::keeper::SpaceKeeper;
+use crate::disk::space::keeper::{SpaceKeeper, is_full};
 use crate::group::clock;
 use crate::group::disk_reads::DiskReadWatch;
 use crate::group::fetch::LogFetcher;
@@ -204,7 +204,9 @@ impl GroupTask {
                     self.campaign_as_heir();
                     self.space.tick(|| self.parts.replica.status(), &self.handle);
                     let throttle = self.handle.write_throttle();
-                    throttle.tick(Instant::now(), || self.parts.replica.status());
+                    let (now, replica) = (Instant::now(), &self.parts.replica);
+                    throttle.watch_backlog(now, replica.backlog(), || replica.status());
+                    throttle.tick(now, || replica.status());
                     if self.trace.is_active() {
                         self.trace.expire();
                     }
@@ -294,6 +296,7 @@ impl GroupTask {
             ControlEvent::Message(bytes) => self.step(ReplicaEvent::Message(bytes)),
             ControlEvent::Traces(notes) => self.trace.on_notes(notes),
             ControlEvent::Space { from, report } => {
+                self.parts.replica.set_disk_full(from, is_full(&report));
                 self.space.on_report(from, *report, &self.handle)
             }
             ControlEvent::SpaceRecounted(recount) => self.space.on_recount(*recount),
@@ -306,6 +309,7 @@ impl GroupTask {
             ControlEvent::Checkpointed(checkpoint) => {
                 self.step(ReplicaEvent::Checkpointed(checkpoint))
             }
+            ControlEvent::Saved { is_ok } => self.step(ReplicaEvent::Saved { is_ok }),
             ControlEvent::ReadBack(entries) => self.step(ReplicaEvent::ReadBack(entries)),
             ControlEvent::Fetched { first, entries } => {
                 self.step(ReplicaEvent::Fetched { first, entries })
@@ -483,7 +487,11 @@ impl GroupTask {
             self.metrics.commit(elapsed);
         }
         for plan in actions.fetch {
-            self.parts.fetcher.fetch(plan, self.handle.clone());
+            self.parts.fetcher.fetch(plan, &self.parts.replica, self.handle.clone());
+        }
+        if let Some(entries) = actions.save {
+            let backlog = Arc::clone(self.parts.replica.backlog());
+            self.parts.fetcher.save(entries, backlog, self.handle.clone());
         }
         if let Some(locations) = actions.read_back {
             self.parts.fetcher.read_back(locations, self.handle.clone());

@@ -1,5 +1,8 @@
 //! Throttles client writes on the leader, so that the resync of another replica can finish.
 //!
+//! This is the last resort. Usually the backlog takes all writes during one pass, and the replica
+//! then replays them faster than clients add more. `replay` limits writes if it does not.
+//!
 //! Each pass of a resync copies the chunks that changed during the previous pass. If the passes do
 //! not shrink, clients change data faster than the replica copies it. Writes are then limited to
 //! half the copy rate. Each further pass that does not shrink halves the limit again, because even
@@ -15,19 +18,28 @@
 //! throttled write waits in its own task, so that reads are not delayed.
 
 mod budget;
+mod replay;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use nbd_consensus::limits::VOTER_LAG_MAX;
 use nbd_consensus::{RaftStatus, Role};
 use nbd_front::finder::send_changed;
 use nbd_model::{LogIndex, ReplicaId, ShardId, VolumeId};
 use nbd_shard::resync::Pass;
+use nbd_store::Backlog;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
 
 use self::budget::PassBudget;
+use self::replay::{PeerReplay, ReplaySample};
+
+/// Unused rate accumulates for this long. Otherwise the timer's steps of 1 ms would limit small
+/// writes to 1,000 a second.
+const BURST: Duration = Duration::from_millis(20);
 
 /// Delay of each write while a budget is exceeded. Timers add about 1 ms, so writes of 4 KiB
 /// continue at about [`LIMIT_MIN`], even if the copy stalls.
@@ -59,7 +71,13 @@ pub struct WriteThrottle {
     /// A pass up to this size causes no throttling, because the log can hold all writes during it.
     pass_bytes_max: u64,
     resyncs: Mutex<BTreeMap<ReplicaId, PeerResync>>,
-    /// The lowest write limit of all resyncs, in bytes per second.
+    /// Locked after `resyncs`.
+    replays: Mutex<BTreeMap<ReplicaId, PeerReplay>>,
+    /// The bytes of all writes so far.
+    written: AtomicU64,
+    /// The backlog's capacity at the last tick.
+    backlog_capacity: AtomicU64,
+    /// The lowest write limit of all resyncs and replays, in bytes per second.
     limit: watch::Sender<Option<u64>>,
     /// The earliest start of the next write. Throttled writes queue on this lock.
     next_write: tokio::sync::Mutex<Instant>,
@@ -114,9 +132,15 @@ impl PeerResync {
         }
     }
 
-    fn is_over_budget(&self) -> bool {
+    /// The part of the backlog's `capacity` on which this pass can rely.
+    fn backlog_bytes(&self, capacity: u64) -> u64 {
+        if self.has_tried_log || self.compacted > self.pass.upto { 0 } else { capacity }
+    }
+
+    fn is_over_budget(&self, backlog_capacity: u64) -> bool {
+        let backlog_bytes = self.backlog_bytes(backlog_capacity);
         !self.is_optional
-            && self.budget.as_ref().is_some_and(|budget| budget.is_exceeded(self.sent))
+            && self.budget.as_ref().is_some_and(|it| it.is_exceeded(self.sent, backlog_bytes))
     }
 
     /// Updates the copy rate from the finished pass, and starts to measure `pass`.
@@ -150,6 +174,11 @@ impl PeerResync {
         if peer.active {
             self.last_active = now;
         }
+        if peer.replaying && !peer.stalled {
+            // A replay needs no chunk calls, and its end moves.
+            (self.last_call, self.log_end) = (now, None);
+            return None;
+        }
         if now.duration_since(self.last_active) >= HEARTBEAT_TIMEOUT
             || now.duration_since(self.last_call) >= IDLE_TIMEOUT
         {
@@ -169,6 +198,9 @@ impl WriteThrottle {
             shard,
             pass_bytes_max,
             resyncs: Mutex::default(),
+            replays: Mutex::default(),
+            written: AtomicU64::new(0),
+            backlog_capacity: AtomicU64::new(0),
             limit: watch::Sender::new(None),
             next_write: tokio::sync::Mutex::new(Instant::now()),
         }
@@ -218,7 +250,10 @@ impl WriteThrottle {
     pub fn end_pass(&self, peer: ReplicaId, upto: LogIndex) -> bool {
         let mut resyncs = self.resyncs.lock();
         let Some(resync) = resyncs.get_mut(&peer) else { return false };
-        if resync.pass.upto != upto || !resync.budget.as_ref().is_some_and(PassBudget::fits_log) {
+        let budget = resync.budget.as_ref();
+        let uses_backlog = resync.backlog_bytes(self.backlog_capacity()) > 0
+            && budget.is_none_or(PassBudget::is_worth_replaying);
+        if resync.pass.upto != upto || !(uses_backlog || budget.is_some_and(PassBudget::fits_log)) {
             return false;
         }
         resync.has_tried_log = true;
@@ -232,11 +267,12 @@ impl WriteThrottle {
 
     /// Charges a write to the budgets. Returns whether the write must call [`Self::acquire`].
     pub(crate) fn record_write(&self, volume: VolumeId, offset: u64, bytes: u64) -> bool {
+        self.written.fetch_add(bytes, Ordering::Relaxed);
         let mut must_wait = self.limits_writes();
         for (peer, resync) in &mut *self.resyncs.lock() {
             let Some(budget) = &mut resync.budget else { continue };
             budget.record_write(volume, offset, bytes);
-            if resync.is_over_budget() {
+            if resync.is_over_budget(self.backlog_capacity()) {
                 must_wait = true;
                 if !std::mem::replace(&mut resync.was_over_budget, true) {
                     info!(shard = %self.shard, replica = %peer, "writes throttled for a resync");
@@ -259,6 +295,60 @@ impl WriteThrottle {
             resync.last_call = now;
             resync.sent += bytes;
         }
+    }
+
+    fn backlog_capacity(&self) -> u64 {
+        self.backlog_capacity.load(Ordering::Relaxed)
+    }
+
+    /// Measures the backlog and its replays. The group task calls this at every tick.
+    pub(crate) fn watch_backlog(
+        &self,
+        now: Instant,
+        backlog: &Backlog,
+        leader: impl FnOnce() -> RaftStatus,
+    ) {
+        self.backlog_capacity.store(backlog.capacity(), Ordering::Relaxed);
+        if backlog.span().is_some() || !self.replays.lock().is_empty() {
+            self.watch_replays(now, &leader(), |matched| backlog.bytes_above(matched));
+        }
+    }
+
+    fn watch_replays(&self, now: Instant, leader: &RaftStatus, lacks: impl Fn(LogIndex) -> u64) {
+        let (shard, written) = (self.shard, self.written.load(Ordering::Relaxed));
+        let sample = |matched| ReplaySample { at: now, written, remaining: lacks(matched) };
+        let (mut resyncs, mut replays) = (self.resyncs.lock(), self.replays.lock());
+        for peer in leader.peers.iter().filter(|peer| peer.replaying && !peer.stalled) {
+            replays.entry(peer.replica).or_insert_with(|| {
+                let start = sample(peer.matched);
+                info!(%shard, replica = %peer.replica, bytes = start.remaining, "replay started");
+                PeerReplay::new(start)
+            });
+        }
+        replays.retain(|&replica, replay| {
+            let peer = leader.peers.iter().find(|peer| peer.replica == replica && !peer.snapshot);
+            let peer =
+                peer.filter(|it| it.replaying || it.matched.0 + VOTER_LAG_MAX < leader.last.0);
+            if peer.is_some_and(|peer| peer.active && !peer.stalled) {
+                replay.last_active = now;
+            }
+            let is_alive = now.duration_since(replay.last_active) < HEARTBEAT_TIMEOUT;
+            let was_throttled = replay.limit.is_some();
+            let Some(peer) = peer.filter(|_| is_alive) else {
+                info!(%shard, %replica, was_throttled, "replay ended");
+                return false;
+            };
+            replay.measure(sample(peer.matched));
+            if let Some(resync) = resyncs.get_mut(&replica).filter(|resync| resync.is_optional) {
+                resync.is_outpaced |= replay.limit.take().is_some();
+            }
+            if let Some(bytes_per_second) = replay.limit.filter(|_| !was_throttled) {
+                info!(%shard, %replica, bytes_per_second, "writes throttled for a replay");
+            }
+            true
+        });
+        drop(replays);
+        self.publish_limit(&resyncs);
     }
 
     /// Lifts the limits that are no longer needed. The group task calls this at every tick.
@@ -294,11 +384,13 @@ impl WriteThrottle {
     pub(crate) fn clear(&self) {
         let mut resyncs = self.resyncs.lock();
         resyncs.clear();
+        self.replays.lock().clear();
         self.publish_limit(&resyncs);
     }
 
     fn publish_limit(&self, resyncs: &BTreeMap<ReplicaId, PeerResync>) {
-        let limit = resyncs.values().filter_map(|resync| resync.limit).min();
+        let of_replays = self.replays.lock().values().filter_map(|replay| replay.limit).min();
+        let limit = resyncs.values().filter_map(|resync| resync.limit).chain(of_replays).min();
         send_changed(&self.limit, limit);
     }
 
@@ -320,7 +412,8 @@ impl WriteThrottle {
     pub(crate) async fn acquire(&self, bytes: u64) {
         let mut limit = self.limit.subscribe();
         let mut next_write = self.next_write.lock().await;
-        let is_over_budget = self.resyncs.lock().values().any(PeerResync::is_over_budget);
+        let capacity = self.backlog_capacity();
+        let is_over_budget = self.resyncs.lock().values().any(|it| it.is_over_budget(capacity));
         if is_over_budget {
             tokio::time::sleep(OVER_BUDGET_PAUSE).await;
         }
@@ -330,7 +423,8 @@ impl WriteThrottle {
                 () = tokio::time::sleep_until((*next_write).into()) => {
                     let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second);
                     let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-                    *next_write = Instant::now().max(*next_write) + cost;
+                    let earliest = Instant::now().checked_sub(BURST).unwrap_or(*next_write);
+                    *next_write = earliest.max(*next_write) + cost;
                     return;
                 }
                 // Cannot fail, because `self` owns the sender.

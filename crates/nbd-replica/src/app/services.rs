@@ -339,6 +339,11 @@ impl Services {
         self.checkpoints.reset(shard, formation).await
     }
 
+    /// The node's rate limit for resyncs and replays.
+    pub(super) fn throttle(&self) -> Arc<Throttle> {
+        Arc::clone(&self.throttle)
+    }
+
     pub(super) fn resync_parts(&self, group: GroupHandle) -> ResyncParts<GroupHandle> {
         ResyncParts {
             group,

@@ -310,7 +310,8 @@ impl ShardStarter {
             replica,
             reader,
             log: self.log.clone(),
-            fetcher: LogFetcher::new(self.log_reader.clone()),
+            fetcher: LogFetcher::new(self.log_reader.clone())
+                .with_throttle(self.services.throttle()),
             addresses: self.services.addresses(),
             transport: self.services.transport(),
             resync,

@@ -237,6 +237,7 @@ impl<'a> NodeContext<'a> {
             // Keep the recovered entries until the group sets its own retention.
             segments.retain(shard.shard, shard.raft.compacted.0);
         }
+        space.set_backlog_bytes_max(config.tuning.backlog_bytes());
         let log_files = Arc::clone(&segments);
         let (new_shards, split_off) = mpsc::channel(NODE_REPLICAS_MAX);
         let checkpoint_thread = CheckpointThread {

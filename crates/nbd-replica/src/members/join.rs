@@ -479,6 +479,7 @@ impl MemberWatch {
         let committed = LogIndex(self.members().await.map_err(text)?.committed);
         let applied = self.group.reader().applied();
         if !has_caught_up(applied, committed) {
+            self.group.standing().note_replayed(applied);
             return Err(format!("applied {applied} of {committed} entries"));
         }
         let route = self.group.route().borrow().clone();

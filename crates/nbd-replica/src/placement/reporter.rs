@@ -217,13 +217,13 @@ impl Reporter {
     }
 }
 
-/// The entries that a voter has applied. They do not count for the new replica of a move, which can
-/// follow the log for ever without finishing.
+/// The entries that a voter has applied. For the new replica of a move, they count only while it is
+/// far behind, because it can follow the log for ever without finishing.
 fn followed(group: &GroupHandle) -> u64 {
     let (status, reader) = (group.status(), group.reader());
     let me = reader.formation().map(|it| it.replica);
     let is_new = reader.replacements().values().any(|new| Some(*new) == me);
-    if status.voter && !is_new { status.applied.0 } else { 0 }
+    if status.voter && !is_new { status.applied.0 } else { group.standing().replayed().0 }
 }
 
 /// The least bytes on each side of a planned split. Shards never merge, so a side must be a good

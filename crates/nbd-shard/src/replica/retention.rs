@@ -2,7 +2,7 @@
 //!
 //! A group with one member retains nothing. A leader retains the entries that its followers lack. A
 //! resyncing follower needs all entries after its snapshot. The node's log evicts retained entries
-//! when a write needs the space.
+//! when a write needs the space, so older entries move to the `backlog` before that.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use nbd_consensus::{Input, PeerStatus, RaftStatus, Timestamp};
 use nbd_model::{LogIndex, ReplicaId};
 use nbd_planted::{Fault, is_planted};
 
-use super::ShardReplica;
-use crate::event::Actions;
+use super::{InstallState, RelocationState, ShardReplica};
+use crate::event::{Actions, Checkpointed};
 use crate::limits::COPY_SILENT_MAX;
 
 /// The followers that are copying a snapshot.
@@ -29,6 +29,11 @@ impl ResyncingFollowers {
     /// Records that a follower has started to copy a snapshot of the entries up to `upto`.
     pub(super) fn begin(&mut self, now: Timestamp, peer: ReplicaId, upto: LogIndex) {
         self.0.insert(peer, ResyncingFollower { upto, last_contact: now });
+    }
+
+    /// The last entry of each snapshot that is being copied.
+    pub(super) fn snapshots(&self) -> impl Iterator<Item = LogIndex> {
+        self.0.values().map(|copy| copy.upto).filter(|_| !is_planted(Fault::LogNotKeptForResync))
     }
 
     /// The index above which an active follower lacks entries, or will lack them once its snapshot
@@ -51,29 +56,60 @@ impl ResyncingFollowers {
 }
 
 impl<R> ShardReplica<R> {
+    pub(super) fn handle_checkpoint(
+        &mut self,
+        now: Timestamp,
+        checkpoint: Checkpointed,
+        actions: &mut Actions<R>,
+    ) {
+        let is_installing = matches!(self.install, InstallState::Running { .. });
+        if is_installing && !is_planted(Fault::CheckpointWhileInstalling) {
+            // The store may already have the snapshot while the group still has the old log.
+            // `finish_install` gives the group the same information as this checkpoint.
+            return;
+        }
+        let Checkpointed { applied, term, first_kept, blocks_log } = checkpoint;
+        self.checkpointed = self.checkpointed.max(applied);
+        self.first_kept = Some(first_kept);
+        if blocks_log && self.relocation == RelocationState::Idle {
+            self.relocation = RelocationState::Wanted;
+        }
+        self.step_group(now, Input::Checkpointed { index: applied, term }, actions);
+        self.update_retention(now, actions);
+    }
+
     /// Compacts checkpointed entries that are too old to retain, or up to an unreadable entry.
     pub(super) fn update_retention(&mut self, now: Timestamp, actions: &mut Actions<R>) {
+        self.update_need(now);
         let status = self.group.status();
         let lags = |peer: &PeerStatus| !peer.active || peer.matched < self.checkpointed;
-        actions.has_lagging_follower = Some(status.peers.iter().any(lags));
+        let is_needed = self.backlog.needed_above.is_some_and(|index| index < self.checkpointed);
+        actions.has_lagging_follower = Some(is_needed || status.peers.iter().any(lags));
         let bytes = if status.membership.is_alone() { 0 } else { self.retention_bytes };
         let needed_above = self.resyncing.needed_above(now, &status);
         let needed_above = needed_above.filter(|_| !is_planted(Fault::LogNotKeptForResync));
+        let needed_above = needed_above.into_iter().chain(self.backlog.needed_above).min();
+        let needed_above = needed_above.map(|index| self.backlog.saved_through(index));
         let mut above = self.locations.keep_above(self.checkpointed, bytes, needed_above);
         if let Some(first) = self.first_kept {
             // The node's log may have evicted entries to free space.
             above = above.max(LogIndex(first.0.saturating_sub(1)).min(self.checkpointed));
         }
+        let mut compacted = status.compacted.max(self.compacted_min(status.compacted, actions));
         if self.unreadable <= self.checkpointed {
             // A follower that needs this entry, or one before it, gets a snapshot instead.
-            above = above.max(self.unreadable);
+            compacted = compacted.max(self.unreadable);
         }
-        above = above.max(self.compacted_min(status.compacted, actions));
-        if above <= status.compacted {
-            return;
+        self.released = self.released.max(status.compacted);
+        if above.max(compacted) > self.released {
+            self.released = above.max(compacted);
+            self.locations.forget_through(self.released);
+            actions.keep_above = Some(self.released);
         }
-        self.locations.forget_through(above);
-        actions.keep_above = Some(above);
-        self.step_group(now, Input::Compacted(above), actions);
+        compacted = compacted.max(self.backlog.kept_above(self.released));
+        self.backlog.compact(compacted);
+        if compacted > status.compacted {
+            self.step_group(now, Input::Compacted(compacted), actions);
+        }
     }
 }

@@ -13,11 +13,11 @@ use nbd_model::{
 };
 use nbd_shard::{
     Actions, Checkpointed, FetchPlan, InstallPlan, LogTail, LogWrite, Persisted, ReplicaEvent,
-    ReplicaReply, ShardReplica, raft_kind,
+    ReplicaReply, ShardReplica, from_backlog, raft_kind,
 };
 use nbd_store::{
     Checkpointer, EntryLocation, NodeStore, RaftRecovered, RecoveredShard, ShardReader,
-    ShardSnapshot, StoreOptions,
+    ShardSnapshot, SpaceGauge, StoreOptions,
 };
 
 pub(crate) const SHARD: ShardId = ShardId(0);
@@ -28,7 +28,8 @@ const MIB: u64 = 1 << 20;
 pub(crate) type Tag = u32;
 
 pub(crate) struct Node {
-    disk: MemoryDisk,
+    pub(crate) disk: MemoryDisk,
+    pub(crate) space: Arc<SpaceGauge>,
     pub(crate) replica: ShardReplica<Tag>,
     pub(crate) reader: ShardReader,
     pub(crate) checkpointer: Checkpointer,
@@ -43,6 +44,7 @@ pub(crate) struct Node {
     checkpoint_wanted: bool,
     pub(crate) unknown_entries: Vec<nbd_store::UnknownEntry>,
     fetches: VecDeque<FetchPlan>,
+    saves: VecDeque<Vec<EntryLocation>>,
     read_backs: VecDeque<Vec<EntryLocation>>,
     pub(crate) answers: BTreeMap<Tag, ReplicaReply>,
     pub(crate) offered: Option<SnapshotOffer>,
@@ -112,7 +114,8 @@ impl Node {
     /// Opens a replica on this disk, and forms the shard if necessary.
     fn open(disk: MemoryDisk, at: usize, replicas: usize, retention_bytes: u64) -> Self {
         let store = NodeStore::open(Arc::new(disk.clone()), options(at)).unwrap();
-        let NodeStore { log, log_reader, segments, mut checkpointer, mut shards, .. } = store;
+        let NodeStore { log, log_reader, segments, mut checkpointer, mut shards, space, .. } =
+            store;
         let RecoveredShard { writer, reader, mut raft, formation: formed, .. } = shards.remove(0);
         if formed.is_none() {
             checkpointer.form(SHARD, &formation(at, replicas)).unwrap();
@@ -132,6 +135,7 @@ impl Node {
         Self {
             peers: reader.replicas(),
             disk,
+            space,
             replica,
             reader,
             checkpointer,
@@ -145,6 +149,7 @@ impl Node {
             unknown_entries: Vec::new(),
             read_backs: VecDeque::new(),
             fetches: VecDeque::new(),
+            saves: VecDeque::new(),
             answers: BTreeMap::new(),
             offered: None,
             install: None,
@@ -260,6 +265,7 @@ impl Cluster {
             node.segments.set_tail_start(SHARD, applied, from);
         }
         node.fetches.extend(actions.fetch);
+        node.saves.extend(actions.save);
         for (tag, answer) in actions.answers {
             assert_eq!(node.answers.insert(tag, answer), None, "{tag} is answered twice");
         }
@@ -320,9 +326,18 @@ impl Cluster {
             for at in 0..self.nodes.len() {
                 busy |= self.persist(at);
                 if let Some(plan) = self.nodes[at].fetches.pop_front() {
-                    let entries = self.nodes[at].read_intact(&plan.locations);
+                    let mut entries = self.nodes[at].read_intact(&plan.locations);
+                    if entries.is_empty() {
+                        let saved = self.nodes[at].replica.backlog().read(plan.first);
+                        entries = from_backlog(saved.unwrap_or_default());
+                    }
                     self.fetches += usize::from(!entries.is_empty());
                     self.step(at, ReplicaEvent::Fetched { first: plan.first, entries });
+                    busy = true;
+                }
+                if let Some(entries) = self.nodes[at].saves.pop_front() {
+                    let is_ok = self.nodes[at].replica.backlog().save(&entries).is_ok();
+                    self.step(at, ReplicaEvent::Saved { is_ok });
                     busy = true;
                 }
                 if let Some(places) = self.nodes[at].read_backs.pop_front() {

@@ -1,6 +1,7 @@
 //! Replies, retention and resync of a replica. The log, store and peers are real; time, network and
 //! disk are simulated.
 
+mod backlog;
 mod damaged_entry;
 mod disk;
 mod log_results;

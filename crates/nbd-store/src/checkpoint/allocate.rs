@@ -195,6 +195,7 @@ impl Checkpointer {
 
     /// Allocates disk space for up to `max` more free slots. Returns `false` if the disk is full.
     pub(super) fn allocate_slots(&mut self, max: u64) -> Result<bool, CheckpointError> {
+        self.gauge.space.limit_backlogs().map_err(data_error)?;
         let slots = self.slots.without_space(max);
         let (offset, bytes) = (slots.start * CHUNK_BYTES, (slots.end - slots.start) * CHUNK_BYTES);
         let kept = META_HEADROOM_BYTES + self.segments.unreserved_bytes();

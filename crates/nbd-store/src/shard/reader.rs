@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, READ_BYTES_MAX, to_usize};
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, READ_BYTES_MAX, to_usize};
 use nbd_model::{
     ChunkIndex, ClusterId, ClusterMap, FormatLevel, Formation, LogIndex, Membership, Move,
     NodeName, ReplicaId, ReplicaInfo, SessionId, SessionInfo, ShardId, VolumeId, VolumeInfo,
@@ -14,6 +14,7 @@ use super::ancestry::Ancestry;
 use super::layers::Overlays;
 use super::plan::{BlockSource, ReadError, ReadPlan};
 use super::state::ShardState;
+use crate::backlog::Backlog;
 use crate::chunk::Target;
 use crate::chunk::meta::{ChunkMeta, StoredBlock};
 use crate::limits::SCANNED_PER_LOCK;
@@ -304,6 +305,20 @@ impl ShardReader {
         drop(state);
         Ok(ReadPlan::new(Arc::clone(&self.shard), pin, target, offset, len, sources)
             .inheriting(ancestry))
+    }
+
+    /// The size of the chunks and versions in the data file. Does not block.
+    #[must_use]
+    pub fn checkpointed_bytes(&self) -> u64 {
+        let base = &self.shard.base;
+        let chunks = base.counts().total(&base.ids_of(self.shard.id));
+        chunks * CHUNK_BYTES + self.preserved_total()
+    }
+
+    /// Creates an empty backlog for the replica.
+    #[must_use]
+    pub fn new_backlog(&self) -> Backlog {
+        Backlog::new(self.shard.space.backlogs(), self.shard.log.clone())
     }
 
     /// The last entry that this replica or a source of its chunks has applied. The chunks may lack

@@ -116,6 +116,16 @@ impl Profile {
                 (self.large_write_chunks_max, self.segment_bytes) = (32, 4 << 20);
                 &[]
             }
+            "backlogs" => {
+                use FaultKind::{Absence, Crash, FullDisk, Replace, Transfer};
+                self.force_resyncs(rng, 150 * MILLISECOND);
+                (self.sectors, self.hot_sectors) = (2_048, 2_048);
+                (self.log_cache_bytes, self.retention_bytes) = (0, vec![16 << 10]);
+                self.backlog_bytes = rng.random_range(1..=3_u64) * self.segment_bytes;
+                (self.shards, self.volumes) = (rng.random_range(1..=2), 2);
+                self.faults.extend([Crash, FullDisk, Replace].map(|kind| (kind, 6 * SECOND)));
+                &[Absence, Transfer]
+            }
             "groups" => {
                 self.stress_cuts(rng);
                 &[]

@@ -89,6 +89,6 @@ impl Profile {
     #[must_use]
     pub const fn disk_bytes(&self) -> u64 {
         let segments = if self.snapshots.is_some() || self.has_direct_writes() { 64 } else { 24 };
-        segments * self.segment_bytes
+        segments * self.segment_bytes + 8 * self.backlog_bytes
     }
 }

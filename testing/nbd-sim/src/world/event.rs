@@ -53,6 +53,12 @@ pub(super) enum ScheduledEvent {
         shard: ShardId,
         plan: FetchPlan,
     },
+    Save {
+        node: usize,
+        incarnation: u32,
+        shard: ShardId,
+        entries: Vec<EntryLocation>,
+    },
     ReadBack {
         node: usize,
         incarnation: u32,
@@ -141,6 +147,7 @@ pub(super) enum TraceEvent<'a> {
     Raft { node: usize, shard: u32, to_replica: u64, bytes: usize },
     ConnectionLost { node: usize, peer: Host },
     Fetched { node: usize, first: u64 },
+    Save { node: usize },
     ReadBack { node: usize, entries: usize },
     Read { node: usize, query: u64 },
     ReadDone { node: usize, query: u64 },
@@ -188,6 +195,7 @@ impl ScheduledEvent {
             Self::Fetched { node, ref plan, .. } => {
                 TraceEvent::Fetched { node, first: plan.first.0 }
             }
+            Self::Save { node, .. } => TraceEvent::Save { node },
             Self::ReadBack { node, ref locations, .. } => {
                 TraceEvent::ReadBack { node, entries: locations.len() }
             }

@@ -10,7 +10,9 @@ use nbd_model::checksum::crc32c;
 use nbd_planted::{Fault, is_planted};
 use nbd_shard::limits::APPENDS_OUTSTANDING_MAX;
 use nbd_shard::log_write::{AppendFn, take_copies, take_urgent, write_prefix};
-use nbd_shard::{Checkpointed, FetchPlan, LogWrite, Persisted, ReplicaEvent, raft_kind};
+use nbd_shard::{
+    Checkpointed, FetchPlan, LogWrite, Persisted, ReplicaEvent, from_backlog, raft_kind,
+};
 use nbd_store::{CheckpointError, CheckpointReport, EntryLocation, Speed};
 use rand::RngExt;
 
@@ -75,7 +77,7 @@ impl World {
         (left > 0).then_some(left)
     }
 
-    fn write_delay(&mut self) -> Nanos {
+    pub(super) fn write_delay(&mut self) -> Nanos {
         let disk = &self.profile.disk;
         if self.rng.chance(disk.stall_ppm) {
             self.rng.span(disk.write_max, disk.stall_max)
@@ -196,6 +198,7 @@ impl World {
         self.nodes[n].cached_since = None;
         let Some(running) = &mut self.nodes[n].running else { return };
         let _ = running.segments.prepare_spare();
+        let _ = running.space.limit_backlogs();
         let _ = running.space.refresh();
         // A simulated checkpoint takes no time, so only the decisions of its plan are checked.
         let plan = running.checkpointer.pace_plan();
@@ -271,9 +274,31 @@ impl World {
         }
         self.check_entries(n, &plan.locations);
         self.damage_first(n, shard, plan);
-        let entries = self.read_entries(n, &plan.locations);
+        let mut entries = self.read_entries(n, &plan.locations);
+        if let Some(group) = self.nodes[n].group(shard).filter(|_| entries.is_empty()) {
+            entries = from_backlog(group.replica.backlog().read(plan.first).unwrap_or_default());
+            if !entries.is_empty() {
+                self.count("batches read from backlogs");
+            }
+        }
         self.count("entries fetched from the log");
         self.step(n, shard, ReplicaEvent::Fetched { first: plan.first, entries });
+    }
+
+    pub(super) fn on_save(
+        &mut self,
+        n: usize,
+        incarnation: u32,
+        shard: ShardId,
+        entries: &[EntryLocation],
+    ) {
+        let node = &self.nodes[n];
+        let Some(group) = node.group(shard).filter(|_| node.incarnation == incarnation) else {
+            return;
+        };
+        let is_ok = group.replica.backlog().save(entries).is_ok();
+        self.count(if is_ok { "saves to backlogs" } else { "failed saves to backlogs" });
+        self.step(n, shard, ReplicaEvent::Saved { is_ok });
     }
 
     pub(super) fn on_read_back(

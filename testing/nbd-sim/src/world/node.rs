@@ -284,6 +284,7 @@ impl World {
             shards,
             ..
         } = store;
+        space.set_backlog_bytes_max(self.profile.backlog_bytes);
         node.running = Some(Box::new(RunningNode {
             log,
             log_reader,

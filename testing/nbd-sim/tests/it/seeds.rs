@@ -83,6 +83,13 @@ fn a_run_takes_groups_and_settles_abandoned_cuts() {
 }
 
 #[test]
+fn a_run_replays_backlogs() {
+    let report = run(1, Profile::named("backlogs", 1).expect("the profile exists"), None, false);
+    assert_eq!(report.failure, None);
+    assert!(report.counts.contains_key("batches read from backlogs"), "{:#?}", report.counts);
+}
+
+#[test]
 fn a_run_has_writes_of_the_largest_size() {
     let profile = Profile::named("megabytes", 3).expect("the profile exists");
     let counts = run(3, profile, None, false).counts;

@@ -10,13 +10,14 @@ use super::kind::FaultKind;
 use super::{NODES, SHARDS};
 
 /// Settings for rolling restarts. Every combination must be valid.
-const SETTINGS: [(&str, &[&str]); 8] = [
+const SETTINGS: [(&str, &[&str]); 9] = [
     ("read-mode", &["lease", "exclusive", "quorum"]),
     ("log-bytes-max", &["24MiB", "32MiB", "64MiB"]),
     ("checkpoint-log-bytes", &["4MiB", "8MiB", "12MiB"]),
     ("log-cache-bytes", &["1MiB", "4MiB", "16MiB"]),
     ("direct-write-bytes", &["0B", "64KiB", "1MiB"]),
     ("log-retention-bytes", &["0B", "2MiB", "8MiB"]),
+    ("backlog-bytes-max", &["0B", "8MiB", "1GiB"]),
     ("resync-bytes-per-second", &["8MiB", "16MiB", "128MiB"]),
     ("scrub-bytes-per-second", &["0B", "8MiB", "64MiB"]),
 ];

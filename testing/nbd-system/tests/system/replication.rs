@@ -17,6 +17,7 @@
 //! - [`sessions`]: orphaned sessions are closed.
 //! - [`shared_disk`]: other nodes or programs use the disk.
 
+mod backlog;
 pub(crate) mod catch_up;
 mod damaged;
 mod direct_writes;

@@ -24,7 +24,7 @@ const RELOCATION_INTERVAL: Duration = Duration::from_secs(5);
 /// What the groups, the checkpoint thread and the log thread tell each other about recalls.
 #[derive(Debug, Default)]
 pub(crate) struct RecallSignals {
-    /// The shards that this node leads, and that have a lagging follower. A leaf lock.
+    /// The shards that keep entries here for a lagging follower. A leaf lock.
     lagging: Mutex<BTreeSet<ShardId>>,
     /// Since when the log has held slots although space is short. A leaf lock.
     short_since: Mutex<Option<Instant>>,

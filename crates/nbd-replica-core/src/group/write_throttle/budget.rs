@@ -3,7 +3,8 @@
 //! A write of 4 KiB makes the next pass copy a chunk of 64 KiB. The difference is the *excess*.
 //! Writes are within the budget while one of two conditions holds:
 //!
-//! - At their pace, the log can hold all writes of the pass. No further pass is then needed.
+//! - At their pace, the log or the backlog can hold all writes of the pass. No further pass is then
+//!   needed.
 //! - Their excess is at most a quarter of what the pass has sent. All passes together then copy at
 //!   most 4/3 of the data plus the writes.
 
@@ -14,6 +15,10 @@ use nbd_model::limits::CHUNK_BYTES;
 
 /// Changed chunks to remember, in about 2 MiB of memory. A forgotten chunk is counted again.
 const REMEMBERED_CHUNKS_MAX: usize = 65_536;
+
+/// A backlog is replayed up to this multiple of the changed chunks. Clients that write more keep
+/// overwriting the same data, which another pass copies only once.
+const OVERWRITES_MAX: u64 = 8;
 
 /// The writes during one pass.
 #[derive(Debug, Default)]
@@ -44,13 +49,22 @@ impl PassBudget {
         }
     }
 
-    /// Whether the writes are ahead of a pass that has sent `sent` bytes.
-    pub(super) fn is_exceeded(&self, sent: u64) -> bool {
+    /// Whether the writes are ahead of a pass that has sent `sent` bytes. The backlog can take
+    /// `backlog_bytes`.
+    pub(super) fn is_exceeded(&self, sent: u64, backlog_bytes: u64) -> bool {
+        if self.written_bytes < backlog_bytes / 8 {
+            // The start of a pass says little about its pace.
+            return false;
+        }
         // The last quarter is a margin, because writes beyond the budget are only slowed down.
-        let planned = self.replay_bytes_max / 4 * 3;
+        let planned = self.replay_bytes_max.max(backlog_bytes) / 4 * 3;
         let outruns_log = u128::from(self.written_bytes) * u128::from(self.pass_bytes)
             > u128::from(planned) * u128::from(sent.min(self.pass_bytes));
         outruns_log && self.changed_bytes.saturating_sub(self.written_bytes) > sent / 4
+    }
+
+    pub(super) const fn is_worth_replaying(&self) -> bool {
+        self.written_bytes / OVERWRITES_MAX <= self.changed_bytes
     }
 
     pub(super) const fn fits_log(&self) -> bool {

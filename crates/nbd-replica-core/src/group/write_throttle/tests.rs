@@ -13,8 +13,15 @@ fn id(id: u64) -> ReplicaId {
 /// A leader with a log from 100 to 900, and a follower that has its log up to `matched`.
 fn leader(matched: u64, active: bool) -> RaftStatus {
     let (replica, matched) = (id(2), LogIndex(matched));
-    let peer =
-        PeerStatus { replica, matched, active, learner: true, snapshot: false, stalled: false };
+    let peer = PeerStatus {
+        replica,
+        matched,
+        active,
+        learner: true,
+        snapshot: false,
+        stalled: false,
+        replaying: false,
+    };
     RaftStatus {
         role: Role::Leader,
         term: Term(2),
@@ -219,4 +226,41 @@ fn an_optional_resync_slows_no_write_and_is_outpaced() {
         assert!((0..2000).all(|chunk| !throttle.record_write(VolumeId(1), chunk * MIB, 4096)));
     }
     assert!(throttle.is_outpaced(id(2)));
+}
+
+#[test]
+fn scattered_writes_wait_only_if_they_outgrow_the_backlog() {
+    for (capacity, compacted, waits) in [(200, 100, false), (50, 100, true), (200, 101, true)] {
+        let now = Instant::now();
+        let throttle = throttle_after(now, 0, &[100 * MIB]);
+        throttle.backlog_capacity.store(capacity * MIB, Ordering::Relaxed);
+        throttle.tick(now, || RaftStatus { compacted: LogIndex(compacted), ..leader(0, true) });
+        // Clients write as fast as the replica copies.
+        let has_waited = (0..100 * MIB / 4096).any(|chunk| {
+            throttle.record_sent(now, id(2), 4096);
+            throttle.record_write(VOLUME, chunk * CHUNK, 4096)
+        });
+        assert_eq!(has_waited, waits, "{capacity} MiB");
+        assert!(waits || throttle.end_pass(id(2), LogIndex(100)));
+    }
+}
+
+#[test]
+fn a_slow_replay_limits_writes_until_its_end_unless_it_is_optional() {
+    for is_optional in [false, true] {
+        let (now, throttle) = (Instant::now(), WriteThrottle::new(ShardId(0), MIB / 2));
+        let pass = Pass { since: LogIndex::ZERO, upto: LogIndex(100), bytes: 0 };
+        throttle.begin_pass(now, id(2), pass, is_optional);
+        let mut status = leader(200, true);
+        status.peers[0].replaying = true;
+        let start = now + FORGOTTEN_AFTER;
+        throttle.tick(start, || status.clone());
+        throttle.watch_replays(start, &status, |_| MIB);
+        throttle.record_write(VOLUME, 0, 400 * MIB);
+        throttle.watch_replays(start + 10 * SECOND, &status, |_| MIB);
+        assert_eq!(limit(&throttle), (!is_optional).then_some(30 * MIB));
+        assert_eq!(throttle.is_outpaced(id(2)), is_optional);
+        throttle.watch_replays(start + 11 * SECOND, &leader(900, true), |_| 0);
+        assert_eq!(limit(&throttle), None);
+    }
 }

@@ -402,7 +402,7 @@ fn members_reply(status: &RaftStatus, replicas: &[ReplicaInfo], me: ReplicaId) -
             active: info.id == me || peer.is_some_and(|peer| peer.active),
             matched: matched.0,
             lag: status.committed.0.saturating_sub(matched.0),
-            resyncing: peer.is_some_and(|peer| peer.snapshot),
+            resyncing: peer.is_some_and(|peer| peer.snapshot || peer.replaying),
             stalled: peer.is_some_and(|peer| peer.stalled),
         }
     };

@@ -365,6 +365,7 @@ pub(crate) mod tests {
                     learner,
                     snapshot: false,
                     stalled: false,
+                    replaying: false,
                 })
                 .collect(),
         }

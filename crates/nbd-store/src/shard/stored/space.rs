@@ -42,8 +42,7 @@ impl StoredShard<'_> {
     /// A failure of the database.
     pub fn allocated_total(&self) -> Result<u64, ReadError> {
         let new = self.unallocated_in_overlays(None)?;
-        let stored = self.shard.base.counts().total(&self.shard.base.ids_of(self.shard.id));
-        Ok((stored + new) * CHUNK_BYTES + self.reader.preserved_total())
+        Ok(new * CHUNK_BYTES + self.reader.checkpointed_bytes())
     }
 
     /// Reserves disk space for a mutation. If space is short or a clone is trimmed, this

@@ -44,6 +44,12 @@ fn a_follower_catches_up_from_the_log_after_a_short_outage() {
     assert_pattern(&mut reader, 2 * MIB, 3 * MIB, 1);
 }
 
+fn without_backlog() -> Cluster {
+    let mut cluster = builder().argument("--backlog-bytes-max=0").start();
+    cluster.wait_until_serving();
+    cluster
+}
+
 /// Overwrites the first two MiB repeatedly, to push older entries out of the log.
 fn overtake_the_log(cluster: &Cluster, last_round: u64) {
     let mut client = cluster.node().connect("volume").unwrap();
@@ -54,7 +60,7 @@ fn overtake_the_log(cluster: &Cluster, last_round: u64) {
 
 #[test]
 fn a_follower_resyncs_only_changed_chunks_after_a_long_outage() {
-    let mut cluster = cluster();
+    let mut cluster = without_backlog();
     let follower = cluster.followers()[0];
     cluster.put_in_front(cluster.wait_leader());
     let mut client = cluster.node().connect("volume").unwrap();
@@ -87,7 +93,7 @@ fn a_follower_resyncs_only_changed_chunks_after_a_long_outage() {
 
 #[test]
 fn a_resync_under_load_converges() {
-    let mut cluster = cluster();
+    let mut cluster = without_backlog();
     let follower = cluster.followers()[0];
     cluster.put_in_front(cluster.wait_leader());
     overtake_the_log(&cluster, 2);

@@ -1,0 +1,174 @@
+//! Decides which entries move from the node's log to the replica's [`Backlog`].
+//!
+//! ```text
+//!   compacted                                                applied
+//!       ├──────────────── backlog ────────┬──── node's log ─────┤
+//!       ▲ the slowest member              ▲ the retention ends
+//! ```
+//!
+//! Raft sees one long log. The leader's heartbeats name the oldest needed entry, and the followers
+//! keep it too. Any of them can thus serve an absent member after an election.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use nbd_consensus::{PeerStatus, RaftStatus, Timestamp};
+use nbd_model::{LogIndex, ReplicaId};
+use nbd_store::Backlog;
+
+use super::ShardReplica;
+use crate::event::Actions;
+use crate::limits::{COPY_SILENT_MAX, KEPT_ENTRIES_MAX, SAVE_BYTES_MAX};
+
+/// A backlog, and the members for which the replica keeps it.
+#[derive(Debug)]
+pub(super) struct BacklogState {
+    files: Arc<Backlog>,
+    /// Some member needs all entries above this one. `None` if the backlog serves no member.
+    pub(super) needed_above: Option<LogIndex>,
+    /// The last applied entry when `needed_above` was computed.
+    computed_at: LogIndex,
+    /// The backlog does not serve members whose log ends before this entry.
+    floor: LogIndex,
+    /// What a new leader assumes of the members that have not answered yet.
+    inherited: LogIndex,
+    /// The first entry of the running save.
+    saving: Option<LogIndex>,
+    /// The size of a complete resync.
+    data_bytes: u64,
+    /// Until this time, a silent member may only have paused its replay.
+    replay_expires: Timestamp,
+    /// Members whose disks are full. A resync frees space first, and a replay does not.
+    full: BTreeSet<ReplicaId>,
+}
+
+impl BacklogState {
+    pub(super) fn new(files: Backlog, compacted: LogIndex) -> Self {
+        Self {
+            files: Arc::new(files),
+            needed_above: None,
+            computed_at: LogIndex::ZERO,
+            floor: compacted,
+            inherited: compacted,
+            saving: None,
+            data_bytes: u64::MAX,
+            replay_expires: Timestamp::default(),
+            full: BTreeSet::new(),
+        }
+    }
+
+    /// The entry above which the node's log must serve a member that has all up to `index`.
+    pub(super) fn saved_through(&self, index: LogIndex) -> LogIndex {
+        let span = self.files.span().filter(|span| span.contains(&index.next()));
+        span.map_or(index, |span| *span.end())
+    }
+
+    /// The entry above which Raft's log is complete and needed, if the node's log has all entries
+    /// above `logged_above`.
+    pub(super) fn kept_above(&self, logged_above: LogIndex) -> LogIndex {
+        match (self.needed_above, self.files.span()) {
+            (Some(needed), Some(span)) if *span.end() >= logged_above => {
+                needed.max(LogIndex(span.start().0 - 1)).min(logged_above)
+            }
+            _ => logged_above,
+        }
+    }
+
+    /// Releases the entries that are compacted, or that no member needs.
+    pub(super) fn compact(&mut self, compacted: LogIndex) {
+        self.floor = self.floor.max(compacted);
+        let unneeded = self.needed_above.unwrap_or(LogIndex(u64::MAX));
+        self.files.release_through(unneeded.max(compacted));
+    }
+
+    /// Sets [`PeerStatus::replaying`].
+    pub(super) fn mark_replays(&self, mut status: RaftStatus) -> RaftStatus {
+        let oldest = status.compacted.max(LogIndex(1));
+        for peer in status.peers.iter_mut().filter(|peer| peer.active && peer.matched >= oldest) {
+            peer.replaying = self.saved_through(peer.matched) > peer.matched;
+        }
+        status
+    }
+
+    /// The entry above which the backlog should serve this follower.
+    fn need_of(&mut self, now: Timestamp, peer: &PeerStatus) -> Option<LogIndex> {
+        let matched = if peer.matched == LogIndex::ZERO { self.inherited } else { peer.matched };
+        if peer.replaying {
+            self.replay_expires = now.after(COPY_SILENT_MAX);
+        }
+        let is_away = (!peer.active || peer.stalled) && now >= self.replay_expires;
+        if is_away && self.files.bytes_above(matched) > self.data_bytes {
+            // Even a copy of all data is smaller than the missed writes.
+            self.floor = self.floor.max(matched.next());
+        }
+        (!peer.snapshot && !self.full.contains(&peer.replica)).then_some(matched)
+    }
+}
+
+impl<R> ShardReplica<R> {
+    /// The target of [`Actions::save`]. It has the entries that a [`crate::FetchPlan`] does not
+    /// find in the log.
+    #[must_use]
+    pub const fn backlog(&self) -> &Arc<Backlog> {
+        &self.backlog.files
+    }
+
+    /// Records whether the disk of another member is full.
+    pub fn set_disk_full(&mut self, peer: ReplicaId, is_full: bool) {
+        let full = &mut self.backlog.full;
+        _ = if is_full { full.insert(peer) } else { full.remove(&peer) };
+    }
+
+    /// Handles a tick. The log can turn over between two updates of the retention.
+    pub(super) fn tick_backlog(&mut self, now: Timestamp, actions: &mut Actions<R>) {
+        if !self.leads() || self.backlog.computed_at != self.writer.applied() {
+            self.update_need(now);
+        }
+        self.save_old_entries(actions);
+    }
+
+    pub(super) fn handle_saved(&mut self, now: Timestamp, is_ok: bool, actions: &mut Actions<R>) {
+        if let Some(first) = self.backlog.saving.take().filter(|_| !is_ok) {
+            self.backlog.floor = self.backlog.floor.max(first);
+        }
+        self.backlog.data_bytes = self.writer.reader().checkpointed_bytes();
+        self.update_retention(now, actions);
+        self.save_old_entries(actions);
+    }
+
+    /// Finds the oldest entry that a member needs, and that the backlog can still keep.
+    pub(super) fn update_need(&mut self, now: Timestamp) {
+        let is_enabled = self.retention_bytes > 0 && self.backlog.files.is_available();
+        self.backlog.computed_at = self.writer.applied();
+        if self.leads() {
+            self.backlog.needed_above = if is_enabled { self.oldest_need(now) } else { None };
+            self.group.announce_needed(self.backlog.needed_above);
+        } else {
+            let floor = self.backlog.floor;
+            let needed = self.group.needed_above().filter(|index| is_enabled && *index >= floor);
+            (self.backlog.needed_above, self.backlog.inherited) = (needed, needed.unwrap_or(floor));
+        }
+    }
+
+    fn oldest_need(&mut self, now: Timestamp) -> Option<LogIndex> {
+        let (status, backlog) = (self.status(), &mut self.backlog);
+        let followers = status.peers.iter().filter_map(|peer| backlog.need_of(now, peer));
+        // This leader may be the next member that is away.
+        let needs: Vec<_> = followers.chain([status.applied]).collect();
+        needs.into_iter().chain(self.resyncing.snapshots()).filter(|it| *it >= backlog.floor).min()
+    }
+
+    /// Requests a save if the next needed entry is about to leave the retention.
+    fn save_old_entries(&mut self, actions: &mut Actions<R>) {
+        let (backlog, applied) = (&mut self.backlog, self.writer.applied());
+        let (Some(needed), None) = (backlog.needed_above, backlog.saving) else { return };
+        let first = backlog.saved_through(needed).next();
+        let Some(entry) = self.locations.get(first).filter(|_| first <= applied) else { return };
+        if backlog.files.log_bytes_since(entry.position) > self.retention_bytes
+            || applied.0 - first.0 > KEPT_ENTRIES_MAX as u64 / 2
+        {
+            backlog.saving = Some(first);
+            actions.save = Some(self.locations.range(first, applied, SAVE_BYTES_MAX));
+        }
+    }
+}
