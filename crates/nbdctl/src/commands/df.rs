@@ -72,6 +72,6 @@ fn volume_row(ListedVolume { volume, allocated, snapshots, .. }: &ListedVolume) 
         human::name(&volume.name).into(),
         allocated.map_or_else(Cell::none, |bytes| amount(bytes).into()),
         amount(snapshots.allocated).into(),
-        human::amount(volume.size).into(),
+        amount(volume.size).into(),
     ]
 }
