@@ -416,6 +416,18 @@ faults! {
         /// The hold of a cut ends only by a message.
         HoldStays = "hold-stays",
     }
+
+    /// The broken rules of reads from a follower, with their names. Both simulations find them.
+    OF_LOCAL_READS {
+        /// A follower answers although it has not applied the writes that the reader has seen.
+        FollowerBehind = "follower-behind",
+        /// A follower answers a read that overlaps an unanswered mutation.
+        ReadBesideWrite = "read-beside-write",
+        /// A command ends a session while its front end still has a read lease.
+        FencedReadsOn = "fenced-reads-on",
+        /// A follower answers reads during its resync.
+        ResyncServes = "resync-serves",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

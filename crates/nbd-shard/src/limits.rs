@@ -24,6 +24,10 @@ pub const ENTRY_PACK_BYTES_MAX: usize = 128 << 10;
 /// Their commands take less than the 2 MiB of an entry.
 pub const OPENING_COMMANDS_MAX: usize = 4096;
 
+/// Maximum requests that wait for the end of read leases. Each waits for less than an election
+/// timeout. At this limit, the leader takes no proposals.
+pub const DELAYED_REQUESTS_MAX: usize = 4096;
+
 /// Maximum bytes proposed in one step: about the size of one durable log write.
 pub const PROPOSE_BYTES_MAX: usize = 4 << 20;
 

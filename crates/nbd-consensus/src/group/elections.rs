@@ -99,6 +99,7 @@ impl Group {
             && !self.awaits_first_resync()
             && self.raw.raft.promotable()
             && !self.log_frozen
+            && self.now >= self.shared_until
             && !self.is_campaign_paused()
     }
 

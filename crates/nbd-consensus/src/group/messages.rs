@@ -91,6 +91,8 @@ impl Group {
                     Some("too soon after the restart to vote")
                 } else if self.election_timer.in_lease() && message.context != CAMPAIGN_TRANSFER {
                     Some("the last leader may still hold a lease")
+                } else if self.now < self.shared_until {
+                    Some("a front end may still hold a part of this replica's lease")
                 } else {
                     None
                 }

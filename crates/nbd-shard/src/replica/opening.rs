@@ -6,6 +6,7 @@
 //!   sessions and the rights of all single writers, so that no client continues with its cache.
 
 use nbd_consensus::Timestamp;
+use nbd_model::read_lease::Affected;
 use nbd_model::{Epoch, SessionId, encode_close_session};
 use nbd_planted::{Fault, is_planted};
 
@@ -44,6 +45,7 @@ impl<R> ShardReplica<R> {
                  cluster is a restored copy: all clients are disconnected, and must attach anew"
             );
             commands.extend(reader.end_all_clients());
+            self.leases.begin_change(vec![Affected::All]);
         }
         for entry in commands.chunks(OPENING_COMMANDS_MAX).rev() {
             let data = entry.concat().into();

@@ -41,6 +41,7 @@ use nbd_model::LogIndex;
 use nbd_planted::{Fault, is_planted};
 
 use super::ShardReplica;
+use super::read_leases::Request;
 use crate::event::Actions;
 use crate::limits::{
     COOLDOWN_TICKS_MAX, COOLDOWN_TICKS_MIN, PROBE_LEAD_TICKS, PROBE_TIMEOUT_TICKS, SLOW_FACTOR,
@@ -349,19 +350,12 @@ impl<R> ShardReplica<R> {
                 let proposal = Proposal { ticket: self.ticket(), data: Bytes::new() };
                 self.step_group(now, Input::Propose(vec![proposal]), actions);
             }
-            Some(DiskAction::TransferLeadership(reason)) => {
-                self.transfer_leadership(now, reason, actions)
-            }
+            Some(DiskAction::TransferLeadership(reason)) => self.transfer_leadership(reason),
         }
     }
 
     /// Transfers leadership to a voter with all committed entries. Attempts rotate through them.
-    fn transfer_leadership(
-        &mut self,
-        now: Timestamp,
-        reason: DiskProblem,
-        actions: &mut Actions<R>,
-    ) {
+    fn transfer_leadership(&mut self, reason: DiskProblem) {
         let status = self.group.status();
         let eligible =
             |peer: &&PeerStatus| peer.active && !peer.learner && peer.matched >= status.committed;
@@ -382,7 +376,7 @@ impl<R> ShardReplica<R> {
                 %shard, %to, "transferring leadership: reads from the leader's disk hang"
             ),
         }
-        self.step_group(now, Input::TransferLeader(to), actions);
+        self.leases.delay(Request::Transfer(to));
     }
 }
 

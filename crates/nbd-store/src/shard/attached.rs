@@ -1,6 +1,6 @@
 //! Queries about what a session has attached: a volume on one of its branches, or a snapshot.
 
-use nbd_model::{Access, FormatLevel, SessionId, SnapshotName, VolumeId};
+use nbd_model::{Access, EntryId, FormatLevel, LogIndex, SessionId, SnapshotName, VolumeId};
 use nbd_planted::{Fault, is_planted};
 
 use super::reader::ShardReader;
@@ -27,6 +27,36 @@ impl ShardReader {
             (matches!(open.access, Access::Single(_)) && !waits)
                 || metadata.snapshots.get(open.volume).is_some()
         })
+    }
+
+    /// Returns the last applied entry, if this replica may begin a read of `session` as a follower.
+    /// The reader depends on the entry `needed`.
+    #[must_use]
+    pub fn begin_follower_read(
+        &self,
+        session: SessionId,
+        volume: VolumeId,
+        needed: EntryId,
+    ) -> Option<LogIndex> {
+        let state = self.shard.state.read();
+        let metadata = &state.metadata;
+        let is_current = metadata.applied >= needed.index || is_planted(Fault::FollowerBehind);
+        let may_read = is_current
+            && metadata.applied_term == needed.term
+            && metadata.applied >= state.partly_flushed
+            // Lower levels do not record how new the chunks of a resync are.
+            && metadata.members.level >= FormatLevel::SNAPSHOTS
+            && metadata.sessions.get(session).is_some_and(|open| open.volume == volume);
+        may_read.then_some(metadata.applied)
+    }
+
+    /// Whether the data of a read counts, which [`Self::begin_follower_read`] began at `applied`.
+    /// The session must still be open, and no resync may have stored chunks of later entries.
+    #[must_use]
+    pub fn confirm_follower_read(&self, session: SessionId, applied: LogIndex) -> bool {
+        let state = self.shard.state.read();
+        (state.sources.applied <= applied || is_planted(Fault::ResyncServes))
+            && state.metadata.sessions.get(session).is_some()
     }
 
     /// Whether the volume or snapshot `id` exists, and reads from `branch`.
