@@ -68,6 +68,9 @@ pub struct Attachment {
     pub counts: IoCounts,
     /// Number of in-flight requests.
     pub pending: u32,
+    /// The reads among `counts` that a follower on the machine of `via` has answered.
+    #[serde(default)]
+    pub local_reads: u64,
 }
 
 /// Cumulative I/O counters.

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use nbd_model::{Extent, Outcome, Rejection, ShardOrigin};
-use nbd_relay::{Grant, RequestFailure, Run};
+use nbd_relay::{Grant, LeaseNotice, RequestFailure, Run};
 use nbd_service::trace::Span;
 use nbd_session::QueryId;
 
@@ -104,6 +104,8 @@ pub enum AttachmentEvent {
     Sample(Arc<AtomicU32>),
     /// The answer to a question for credit.
     Granted(Grant),
+    /// A message about reads from a follower. Only a leader in another process sends it.
+    Lease(LeaseNotice),
     /// The volume's limits have changed, so the session's credit is void.
     Revoked,
     /// Final event: an operator ended the session, or its volume was deleted. The session cannot be
@@ -123,7 +125,12 @@ impl AttachmentEvent {
             | Self::Query { .. }
             | Self::Granted(_)
             | Self::Piece { .. } => true,
-            Self::Reserved(_) | Self::Sample(_) | Self::Revoked | Self::Ended | Self::Lost => false,
+            Self::Reserved(_)
+            | Self::Lease(_)
+            | Self::Sample(_)
+            | Self::Revoked
+            | Self::Ended
+            | Self::Lost => false,
         }
     }
 }

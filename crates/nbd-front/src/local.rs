@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nbd_model::{
-    Epoch, FormatLevel, Outcome, SessionId, ShardId, VolumeId, VolumeInfo, WriteRight, WriterQueue,
+    EntryId, Epoch, FormatLevel, Outcome, SessionId, ShardId, VolumeId, VolumeInfo, WriteRight,
+    WriterQueue,
 };
 use nbd_relay::{Caller, Credit};
 use nbd_service::trace::Context;
@@ -146,6 +147,15 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
         session: AttachRequest,
         answers: mpsc::Sender<AttachmentEvent>,
     ) -> Box<dyn LocalAttachment>;
+
+    /// Like [`Self::attach`], for reads from a replica that does not lead. `None` if it refuses.
+    fn follow(
+        &self,
+        _session: AttachRequest,
+        _answers: mpsc::Sender<AttachmentEvent>,
+    ) -> Option<Box<dyn LocalAttachment>> {
+        None
+    }
 }
 
 /// An attachment to the replica in this process. Dropping it does not cancel mutations that were
@@ -166,6 +176,9 @@ pub trait LocalAttachment: fmt::Debug + Send + Sync {
 
     /// Asks for the credit that the next request lacks. [`AttachmentEvent::Granted`] follows.
     fn ask_credit(&self, wanted: Credit);
+
+    /// Names the entry that a [follower](LocalReplica::follow) needs for the next reads.
+    fn require(&mut self, _entry: EntryId) {}
 
     /// Starts a query in the background. `trace` is the parent span.
     fn query(&self, id: QueryId, query: Query, trace: Option<Context>);

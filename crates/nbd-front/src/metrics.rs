@@ -13,6 +13,7 @@
 //! | `nbd_received_bytes_total` | `shard` | bytes received from their clients, after the handshake |
 //! | `nbd_sent_bytes_total` | `shard` | bytes sent to their clients, after the handshake |
 //! | `nbd_requests_pending` | `shard` | requests received and not answered yet |
+//! | `nbd_local_reads_total` | `shard` | reads that a follower on this machine has answered |
 //! | `nbd_failovers_total` | `shard` | times that a session was resumed at a different leader |
 //! | `nbd_spare_relays_used_total` | `shard` | times that a session used a relay that was opened during the election |
 //! | `nbd_stall_seconds` | `shard` | how long a client waited because its session's leader was lost or moved: from the loss, or its first request after it, to the first answer of the next attachment |
@@ -42,6 +43,7 @@ fn describe() {
         ("nbd_requests_failed_total", "Valid requests that were answered with an error."),
         ("nbd_received_bytes_total", "Bytes received from clients, after the handshake."),
         ("nbd_sent_bytes_total", "Bytes sent to clients, after the handshake."),
+        ("nbd_local_reads_total", "Reads that a follower on this machine has answered."),
         ("nbd_failovers_total", "Times that a session was resumed at another leader."),
         ("nbd_spare_relays_used_total", "Relays that were opened during an election, and used."),
     ] {
@@ -121,6 +123,7 @@ pub(crate) struct ShardMetrics {
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
     pub(crate) requests_pending: Gauge,
+    pub(crate) local_reads: Counter,
     pub(crate) failovers: Counter,
     pub(crate) spare_relays_used: Counter,
     pub(crate) stall: Histogram,
@@ -142,6 +145,7 @@ impl ShardMetrics {
             received_bytes: counter!("nbd_received_bytes_total", "shard" => shard.clone()),
             sent_bytes: counter!("nbd_sent_bytes_total", "shard" => shard.clone()),
             requests_pending: gauge!("nbd_requests_pending", "shard" => shard.clone()),
+            local_reads: counter!("nbd_local_reads_total", "shard" => shard.clone()),
             failovers: counter!("nbd_failovers_total", "shard" => shard.clone()),
             spare_relays_used: counter!("nbd_spare_relays_used_total", "shard" => shard.clone()),
             stall: histogram!("nbd_stall_seconds", "shard" => shard),

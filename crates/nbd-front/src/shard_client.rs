@@ -9,6 +9,7 @@
 //! - [`ShardClient`]: commands and lookups that need no session.
 //! - [`session`]: [`SessionClient`], which keeps a session attached across leader changes.
 //! - [`remote`]: attachments over relays ([`nbd_relay`]). A [`LocalReplica`] provides local ones.
+//! - [`follower`]: the link to a follower on this machine, for local reads.
 //! - [`served`]: the clients of all shards. [`splits`]: follows a volume to another one.
 //! - [`spare_relays`]: relays that are opened during an election.
 //! - [`locality`]: how near this process is to the leader.
@@ -19,6 +20,7 @@
 //! requests to a separate budget. With a single budget, two nodes that forward to each other could
 //! deadlock.
 
+mod follower;
 mod links;
 mod locality;
 mod remote;

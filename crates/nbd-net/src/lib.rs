@@ -25,5 +25,5 @@ pub mod splice;
 pub use backoff::Backoff;
 pub use connect::{AddressCheck, Connector, RevalidatingConnection};
 pub use listen::{canonical, listen};
-pub use pauses::{PAUSE_MIN, Pauses, has_just_paused, pauses};
+pub use pauses::{PAUSE_MIN, Pauses, has_just_paused, pauses, since_boot};
 pub use peer_watch::{PeerWatch, SILENCE_MAX, peer_answers, set_options};

@@ -55,13 +55,15 @@ fn watch() {
     }
 }
 
-/// Milliseconds on a clock that keeps running during suspend. Uses the C library, whose clock a
-/// simulation replaces.
+/// Reads a clock that keeps running during suspend. Uses the C library, whose clock a simulation
+/// replaces.
+#[must_use]
+pub fn since_boot() -> Duration {
+    clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has this clock").into()
+}
+
 pub(crate) fn now_ms() -> u64 {
-    // Linux always has this clock. Without it, no pause is detected.
-    let Ok(now) = clock_gettime(ClockId::CLOCK_BOOTTIME) else { return 0 };
-    let ms = now.tv_sec().saturating_mul(1000).saturating_add(now.tv_nsec() / 1_000_000);
-    u64::try_from(ms).unwrap_or(0)
+    u64::try_from(since_boot().as_millis()).unwrap_or(0)
 }
 
 pub(crate) fn is_pause(from_ms: u64, to_ms: u64) -> bool {

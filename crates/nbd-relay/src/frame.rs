@@ -29,6 +29,10 @@ pub enum Kind {
     Trace = 5,
     /// Asks for credit under the volume's limits.
     AskCredit = 6,
+    /// Replaces `Hello` on a relay that reads from a follower.
+    Follow = 7,
+    /// A front end's message about local reads.
+    LocalRead = 8,
     /// The reply to `Hello`.
     AttachReply = 16,
     /// The log has applied or rejected a mutation.
@@ -53,6 +57,8 @@ pub enum Kind {
     Granted = 26,
     /// The front end's credit is void.
     Revoked = 27,
+    /// A leader's message about local reads.
+    Lease = 28,
 }
 
 impl Kind {
@@ -64,6 +70,8 @@ impl Kind {
             4 => Self::Status,
             5 => Self::Trace,
             6 => Self::AskCredit,
+            7 => Self::Follow,
+            8 => Self::LocalRead,
             16 => Self::AttachReply,
             17 => Self::Applied,
             18 => Self::Refused,
@@ -76,6 +84,7 @@ impl Kind {
             25 => Self::Sample,
             26 => Self::Granted,
             27 => Self::Revoked,
+            28 => Self::Lease,
             _ => return None,
         })
     }

@@ -31,6 +31,8 @@
 //! | 4 Status | | query | offset u64, length u64, maximum extents u32 |
 //! | 5 Trace | | seq or query | id of the trace u128, id of the parent span u64 |
 //! | 6 `AskCredit` | | | requests u64, bytes u64 |
+//! | 7 Follow | | as in Hello | as in Hello |
+//! | 8 `LocalRead` | see [`local_reads`] | | |
 //! | 16 `AttachReply` | see [`AttachReply`] | | after a split: the new shard, as an encoded `ShardOrigin` |
 //! | 17 Applied | 0, or the [rejection](nbd_model::Rejection) | seq | |
 //! | 18 Refused | [`RequestFailure`] | seq | |
@@ -43,6 +45,7 @@
 //! | 25 Sample | | requests | |
 //! | 26 Granted | | wait in microseconds, below 2^32 | requests u64, bytes u64 |
 //! | 27 Revoked | | | |
+//! | 28 Lease | see [`local_reads`] | | |
 //!
 //! All checksums are CRC32C. A mutation's body CRC excludes the payload, but covers the payload's
 //! block checksums. The front end computes these, and they stay with the data down to the disk.
@@ -76,9 +79,11 @@
 #![warn(missing_docs)]
 
 pub mod frame;
+pub mod local_reads;
 pub mod message;
 
 pub use frame::{BODY_BYTES_MAX, Decoder, Frame, FrameError, HEADER_BYTES, Kind, PREAMBLE};
+pub use local_reads::{LeaseNotice, LocalReadRequest, ReadReport};
 pub use message::{
     ALIVE_INTERVAL, AttachReply, Caller, Credit, FromCaller, FromLeader, Grant,
     HELLO_TEXT_BYTES_MAX, Hello, MalformedMessage, PIECE_BYTES_MAX, REASON_BYTES_MAX,

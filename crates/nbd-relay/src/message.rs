@@ -13,6 +13,7 @@ use nbd_model::{
 use nbd_session::{Query, QueryId};
 
 use crate::frame::{BODY_BYTES_MAX, Frame, Kind, put, put_header};
+use crate::local_reads::{LeaseNotice, LocalReadRequest};
 
 /// Maximum size of one piece of a read. Pieces arrive in order. All but the last end on a 512-byte
 /// boundary, so that each sector is read atomically.
@@ -188,6 +189,10 @@ pub struct Grant {
 pub enum FromCaller {
     /// The first message of a relay.
     Hello(Hello),
+    /// The first message of a relay to a follower. It opens nothing, and only reads follow.
+    Follow(Hello),
+    /// A message about reads from a follower.
+    LocalRead(LocalReadRequest),
     /// The next request lacks this much credit.
     AskCredit(Credit),
     /// A write, trim or write-zeroes. At most [`SESSION_WINDOW`](nbd_model::limits::SESSION_WINDOW)
@@ -223,6 +228,8 @@ pub enum FromLeader {
     AttachReply(AttachReply),
     /// The reply to [`FromCaller::AskCredit`].
     Granted(Grant),
+    /// A message about reads from a follower.
+    Lease(LeaseNotice),
     /// The volume's limits have changed, so all earlier credit is void.
     Revoked,
     /// The log has applied a mutation, now or on an earlier attempt, or has rejected it.
@@ -362,7 +369,15 @@ impl FromCaller {
         let id = QueryId(frame.id);
         let mut body = frame.body;
         let query = match (frame.kind, body.len()) {
-            (Kind::Hello, HELLO_FIXED_BYTES..) => return hello(frame.code, frame.id, body),
+            (Kind::Hello, HELLO_FIXED_BYTES..) => {
+                return hello(frame.code, frame.id, body).map(Self::Hello);
+            }
+            (Kind::Follow, HELLO_FIXED_BYTES..) => {
+                return hello(0, frame.id, body).map(Self::Follow);
+            }
+            (Kind::LocalRead, _) => {
+                return LocalReadRequest::decode(frame.code, frame.id, body).map(Self::LocalRead);
+            }
             (Kind::Read, 16) => {
                 let (offset, len) = (body.get_u64_le(), body.get_u64_le());
                 if len == 0 || len > READ_BYTES_MAX || offset.checked_add(len).is_none() {
@@ -399,6 +414,14 @@ impl FromCaller {
             Self::Hello(hello) => {
                 let code = if hello.forward { FORWARD } else { 0 };
                 put(out, Kind::Hello, code, hello.caller.level_max.get().into(), &hello.body());
+                None
+            }
+            Self::Follow(hello) => {
+                put(out, Kind::Follow, 0, hello.caller.level_max.get().into(), &hello.body());
+                None
+            }
+            Self::LocalRead(request) => {
+                request.put(out);
                 None
             }
             Self::AskCredit(wanted) => {
@@ -520,7 +543,7 @@ impl Hello {
 }
 
 /// Decodes a hello. `body` must have at least [`HELLO_FIXED_BYTES`].
-fn hello(code: u8, level_max: u64, mut body: Bytes) -> Decoded<FromCaller> {
+fn hello(code: u8, level_max: u64, mut body: Bytes) -> Decoded<Hello> {
     let Ok(level_max) = level_max.try_into().map(FormatLevel::reported) else {
         return broken("the format level in a hello must fit into 32 bits");
     };
@@ -550,7 +573,7 @@ fn hello(code: u8, level_max: u64, mut body: Bytes) -> Decoded<FromCaller> {
     };
     let caller = Caller { client, certificate, via, since_ms, level_max };
     let forward = code & FORWARD != 0;
-    Ok(FromCaller::Hello(Hello { cluster, shard, session, epoch, volume, owner, caller, forward }))
+    Ok(Hello { cluster, shard, session, epoch, volume, owner, caller, forward })
 }
 
 impl FromLeader {
@@ -568,6 +591,7 @@ impl FromLeader {
             (Kind::Alive, 0) => Self::Alive,
             (Kind::Ended, 0) => Self::Ended,
             (Kind::Revoked, 0) => Self::Revoked,
+            (Kind::Lease, _) => Self::Lease(LeaseNotice::decode(code, seq, body)?),
             (Kind::Granted, 16) if u32::try_from(seq).is_ok() => Self::Granted(Grant {
                 credit: Credit::decode(body),
                 wait: Duration::from_micros(seq),
@@ -611,6 +635,7 @@ impl FromLeader {
         match self {
             Self::Alive => put(out, Kind::Alive, 0, 0, &[]),
             Self::Ended => put(out, Kind::Ended, 0, 0, &[]),
+            Self::Lease(notice) => notice.put(out),
             Self::Revoked => put(out, Kind::Revoked, 0, 0, &[]),
             Self::Granted(Grant { credit, wait }) => {
                 let micros = u32::try_from(wait.as_micros()).unwrap_or(u32::MAX);

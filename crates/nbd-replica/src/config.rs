@@ -183,6 +183,12 @@ pub struct Tuning {
     )]
     pub read_mode: ReadModeArg,
 
+    /// Let single writers and readers of snapshots read from a follower on their server's machine.
+    /// With `false`, this node takes no part in that, as a leader or as a follower.
+    #[arg(long, env = "NBD_LOCAL_READS", default_value = "true", value_name = "true|false",
+          action = clap::ArgAction::Set)]
+    pub local_reads: bool,
+
     /// Maximum rate at which new or lagging replicas copy data to catch up. At least 1MiB.
     #[arg(
         long,
@@ -271,7 +277,7 @@ impl Tuning {
     }
 
     /// Returns the name and the command-line value of each flag.
-    fn settings(&self) -> [(&'static str, String); 23] {
+    fn settings(&self) -> [(&'static str, String); 24] {
         [
             ("connections-max", self.connections_max.to_string()),
             ("request-bytes-max", self.request_bytes_max.to_string()),
@@ -286,6 +292,7 @@ impl Tuning {
             ("log-retention-bytes", self.log_retention_bytes.to_string()),
             ("backlog-bytes-max", self.backlog_bytes_max.to_string()),
             ("read-mode", self.read_mode.to_string()),
+            ("local-reads", self.local_reads.to_string()),
             ("resync-bytes-per-second", self.resync_bytes_per_second.to_string()),
             ("flatten-bytes-per-second", self.flatten_bytes_per_second.to_string()),
             ("scrub-bytes-per-second", self.scrub_bytes_per_second.to_string()),
@@ -578,6 +585,7 @@ impl Config {
             shard_count: self.cluster.shard_count(),
             live: self.live.clone(),
             shares_lease: self.tuning.read_mode != ReadModeArg::Exclusive,
+            local_reads: self.tuning.local_reads,
             flatten_bytes_per_second: self.tuning.flatten_bytes_per_second.bytes(),
             session_expiry: self.tuning.session_expiry.get(),
             writer_timeout: self.tuning.writer_timeout.get(),

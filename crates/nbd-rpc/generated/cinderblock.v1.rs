@@ -4335,6 +4335,9 @@ pub struct SessionAttachment {
     /// The owner of the client's certificate, from `Principal::encode`. Empty without TLS.
     #[prost(string, tag = "8")]
     pub certificate: ::prost::alloc::string::String,
+    /// The reads among `counts` that a follower on the machine of `via` has answered.
+    #[prost(uint64, tag = "9")]
+    pub local_reads: u64,
 }
 /// Counters of reads and writes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -18,14 +18,17 @@
 //! decides when an attachment has failed.
 //!
 //! - [`session`]: [`ClientSession`], the state machine.
+//! - [`local_reads`]: [`LocalReads`], which decides whether a follower may answer a read.
 //! - [`command`]: [`with_epoch`], which patches a command for resending.
 
 #![warn(missing_docs)]
 
 pub mod command;
+pub mod local_reads;
 pub mod session;
 
 pub use command::with_epoch;
+pub use local_reads::{LocalReads, ReadRoute};
 pub use session::{
     AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId, Resend,
 };

@@ -368,6 +368,16 @@ impl<T> ClientSession<T> {
         self.queries.get(&id).map(|pending| pending.query)
     }
 
+    /// The part of a pending query that is not answered yet.
+    #[must_use]
+    pub fn rest_of(&self, id: QueryId) -> Option<Query> {
+        self.queries.get(&id).map(|pending| pending.query.rest(pending.done))
+    }
+
+    pub(crate) fn pending_commands(&self) -> impl Iterator<Item = &Bytes> {
+        self.mutations.values().map(|mutation| &mutation.command)
+    }
+
     /// Handles a mutation's outcome from the attachment with `epoch`.
     pub fn mutation_answered(
         &mut self,

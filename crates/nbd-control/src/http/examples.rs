@@ -219,6 +219,7 @@ fn session() -> Session {
             attached: timestamp,
             counts: counts(),
             pending: 2,
+            local_reads: 0,
         }),
         lost: None,
     }

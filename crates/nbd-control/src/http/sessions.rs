@@ -53,6 +53,7 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
         attached: timestamp(at.attached_ms),
         counts: counts(at.counts.unwrap_or_default()),
         pending: at.pending,
+        local_reads: at.local_reads,
     });
     Session {
         id: format!("{:032x}", id_of_bytes(&session.id)),

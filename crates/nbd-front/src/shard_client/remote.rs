@@ -1,4 +1,4 @@
-//! An attachment to a leader on another node: one relay.
+//! An attachment to a leader on another node: one relay. Reads from a follower use one too.
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use nbd_model::Outcome;
 use nbd_net::{Connector, pauses};
 use nbd_relay::{
     ALIVE_INTERVAL, AttachReply, Credit, FrameError, FromCaller, FromLeader, Hello,
-    MalformedMessage, put_mutation,
+    LocalReadRequest, MalformedMessage, put_mutation,
 };
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
@@ -63,11 +63,13 @@ enum RelayError {
     Ended(String),
 }
 
-/// Opens or resumes a session at `leader`.
+/// Opens or resumes a session at `leader`. With [`FromCaller::Follow`] as the `greeting`, the
+/// address is that of a follower.
 pub(super) async fn attach(
     shard: ShardClient,
     leader: LeaderAddress,
     attaching: AttachRequest,
+    greeting: fn(Hello) -> FromCaller,
 ) -> Result<RemoteAttachment, AttachError> {
     let AttachRequest { session, epoch, volume, caller } = attaching;
     let hello = Hello {
@@ -89,7 +91,7 @@ pub(super) async fn attach(
             }
             None => RelayStream::connect(security, &Connector::default(), &callee).await?,
         };
-        send(&mut relay, FromCaller::Hello(hello));
+        send(&mut relay, greeting(hello));
         Ok::<_, RelayError>((next(&mut relay).await?, relay))
     };
     let failed = |error: RelayError| {
@@ -168,6 +170,20 @@ impl RemoteAttachment {
     /// Queues a question for credit, which the next [`Self::wait`] sends.
     pub(super) fn ask_credit(&mut self, wanted: Credit) {
         send(&mut self.relay, FromCaller::AskCredit(wanted));
+    }
+
+    /// Queues a message about local reads, which the next [`Self::wait`] sends.
+    pub(super) fn local_read(&mut self, request: LocalReadRequest) {
+        send(&mut self.relay, FromCaller::LocalRead(request));
+    }
+
+    /// Tries to send a last message. Queued mutations prevent it, because their client has left.
+    pub(super) fn send_last(&mut self, request: LocalReadRequest) {
+        if self.relay.output().sent() >= self.mutations_end {
+            self.local_read(request);
+            // Only counters depend on the message.
+            let _ = self.relay.try_send();
+        }
     }
 
     /// Queues the trace context of the next request, if there is one.
@@ -269,6 +285,7 @@ fn event_from(message: FromLeader) -> Result<Option<AttachmentEvent>, RelayError
             AttachmentEvent::Sample(Arc::new(AtomicU32::new(requests)))
         }
         FromLeader::Granted(grant) => AttachmentEvent::Granted(grant),
+        FromLeader::Lease(notice) => AttachmentEvent::Lease(notice),
         FromLeader::Revoked => AttachmentEvent::Revoked,
         FromLeader::Alive => return Ok(None),
         FromLeader::Ended => AttachmentEvent::Ended,

@@ -8,6 +8,8 @@
 mod access;
 mod credit;
 mod event;
+mod local_reads;
+mod queries;
 mod splits;
 
 use std::collections::HashMap;
@@ -20,10 +22,10 @@ use bytes::Bytes;
 use nbd_model::{Epoch, Outcome, Rejection, SessionId, VolumeId, encode_close_session};
 use nbd_net::Backoff;
 use nbd_planted::{Fault, is_planted};
-use nbd_relay::{RequestFailure, Run};
+use nbd_relay::{FromCaller, RequestFailure};
 use nbd_service::trace::Context;
 use nbd_session::{
-    AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId, Resend,
+    AttachmentState, ClientSession, MutationResult, Query, QueryId, ReadRoute, Resend,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -31,15 +33,14 @@ use tracing::{debug, info};
 
 use self::credit::Account;
 pub use self::event::{SessionError, SessionEvent};
+use self::local_reads::Follower;
 use super::remote::{self, RemoteAttachment};
 use super::spare_relays::Demand;
 use super::status::AttachmentStatus;
 use super::{
     ATTEMPT_MAX, BACKOFF_MAX, BACKOFF_MIN, CLOSE_STOPPING_MAX, ClientInfo, ShardClient, sleep_until,
 };
-use crate::attachment::{
-    AttachError, AttachmentEvent, BudgetShare, QueryData, ReadBuffer, ReadData,
-};
+use crate::attachment::{AttachError, AttachmentEvent, BudgetShare, QueryData, ReadBuffer};
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, NOTIFICATIONS_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::local::{AttachRequest, LocalAttachment, LocalReplica, Subject};
 use crate::metrics::StalledSession;
@@ -64,6 +65,10 @@ impl Signal {
 #[derive(Debug)]
 enum SignalKind {
     Event(AttachmentEvent),
+    /// An event from the follower on this machine.
+    Follower(AttachmentEvent),
+    /// It is time to report local reads, and to look for overdue ones.
+    FollowerCheck,
     /// An attempt to attach has finished.
     Attempt(Box<Result<NewAttachment, AttachError>>),
     /// The route changed (`true`), or its sender was dropped (`false`).
@@ -133,6 +138,7 @@ pub struct SessionClient {
     state: State,
     backoff: Backoff,
     account: Account,
+    follower: Option<Box<Follower>>,
     /// Partial data of reads that must be delivered whole. Survives a change of attachment.
     partial_reads: HashMap<QueryId, ReadBuffer>,
     /// The session has been attached before, so requests may have taken effect.
@@ -171,6 +177,7 @@ impl SessionClient {
             state: State::Waiting { until: None },
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
             account: Account::new(),
+            follower: None,
             partial_reads: HashMap::new(),
             was_attached: false,
             may_create: true,
@@ -263,9 +270,9 @@ impl SessionClient {
         &self.shard
     }
 
-    /// Reads directly from a local leader, bypassing the session ([`LocalAttachment::try_read`]).
+    /// Reads directly from a local replica, bypassing the session ([`LocalAttachment::try_read`]).
     pub(crate) fn try_read(
-        &self,
+        &mut self,
         offset: u64,
         len: u64,
         holes: bool,
@@ -273,7 +280,7 @@ impl SessionClient {
     ) -> bool {
         match &self.state {
             State::Local { local, .. } => local.try_read(offset, len, holes, data),
-            _ => false,
+            _ => self.try_follower((offset, len), holes, data).is_some(),
         }
     }
 
@@ -292,6 +299,9 @@ impl SessionClient {
     ) -> Result<(), GroupStopped> {
         self.note_request();
         let request = RequestContext { token, share: share.clone(), in_pieces: false, trace };
+        if let Some(reads) = self.local_reads() {
+            reads.submitted(&command);
+        }
         let Some(command) = self.session.submit(seq, command, request) else { return Ok(()) };
         self.send_mutation(seq, command, share, trace).await
     }
@@ -318,7 +328,10 @@ impl SessionClient {
         let trace = request.trace;
         let (id, now) = self.session.query(query, request);
         if now {
-            self.send_query(id, query, trace);
+            match self.route_query(id, query) {
+                ReadRoute::Leader => self.send_query(id, query, trace),
+                route => self.send_read(id, route),
+            }
         }
     }
 
@@ -332,6 +345,7 @@ impl SessionClient {
     /// Abandons the current attachment, if there is one.
     fn detach(&mut self) {
         self.account.detached();
+        self.follower = None;
         self.session.detached(self.session.epoch());
         self.status.detached(Instant::now(), !self.session.is_idle());
         self.count_stall();
@@ -358,7 +372,8 @@ impl SessionClient {
             State::Remote(remote) => remote.try_next(),
             State::Waiting { .. } | State::Attaching { .. } => None,
         };
-        event.map(|event| Signal(SignalKind::Event(event)))
+        let of_follower = || self.follower.as_mut()?.link.try_next().map(SignalKind::Follower);
+        event.map(SignalKind::Event).or_else(of_follower).map(Signal)
     }
 
     /// Waits for the next signal. Cancel safe.
@@ -383,6 +398,7 @@ impl SessionClient {
                 event = remote.wait(!self.session.is_idle() || self.account.has_asked()) => {
                     event.map_or(SignalKind::Paused, SignalKind::Event)
                 }
+                signal = Follower::wait(self.follower.as_deref_mut()) => signal,
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
         })
@@ -395,6 +411,8 @@ impl SessionClient {
     pub async fn handle(&mut self, signal: Signal) -> Result<Option<SessionEvent>, SessionError> {
         match signal.0 {
             SignalKind::Event(event) => return self.handle_event(event).await,
+            SignalKind::Follower(event) => return Ok(self.handle_follower(event)),
+            SignalKind::FollowerCheck => self.check_follower(),
             SignalKind::Attempt(result) => self.attempted(*result).await?,
             SignalKind::Route(true) => self.rerouted(),
             SignalKind::Route(false) => return Err(GroupStopped.into()),
@@ -407,7 +425,10 @@ impl SessionClient {
     /// Closes the session in the background, if it may exist in the log. Retries until a leader
     /// succeeds: only a closed session rejects delayed requests, and an open one blocks deleting
     /// its volume. The close follows the last mutation, because the leader takes commands in order.
-    pub fn close(self) {
+    pub fn close(mut self) {
+        if let (Some(report), State::Remote(remote)) = (self.take_read_report(), &mut self.state) {
+            remote.send_last(report);
+        }
         let epoch = self.session.epoch();
         if epoch == Epoch(0) || self.session.attachment() == AttachmentState::Gone {
             return;
@@ -462,7 +483,7 @@ impl SessionClient {
                 if let Some(replica) = shard.replica_at(&to) {
                     return attach_local(&shard, replica, attaching).await;
                 }
-                let attached = remote::attach(shard, to, attaching).await;
+                let attached = remote::attach(shard, to, attaching, FromCaller::Hello).await;
                 attached.map(|remote| NewAttachment::Remote(Box::new(remote)))
             };
             let attached = tokio::time::timeout(ATTEMPT_MAX, attach).await;
@@ -602,6 +623,11 @@ impl SessionClient {
             self.has_answered = true;
             self.note_answered();
         }
+        if let AttachmentEvent::Mutation { seq, .. } | AttachmentEvent::Refused { seq, .. } = &event
+            && let Some(reads) = self.local_reads()
+        {
+            reads.answered(*seq);
+        }
         match event {
             AttachmentEvent::Mutation { seq, outcome, sent_at, .. } => {
                 if let (State::Local { local, .. }, Some(sent_at)) = (&self.state, sent_at) {
@@ -611,6 +637,7 @@ impl SessionClient {
             }
             AttachmentEvent::Lost => self.lost(),
             AttachmentEvent::Granted(grant) => self.account.granted(grant),
+            AttachmentEvent::Lease(notice) => self.handle_lease(notice),
             AttachmentEvent::Revoked => self.account.revoked(),
             AttachmentEvent::Sample(wanted) => {
                 return Ok(Some(SessionEvent::Sample {
@@ -670,89 +697,12 @@ impl SessionClient {
         let RequestContext { token, .. } = self.session.mutation_refused(epoch, seq)?;
         Some(SessionEvent::Refused { token, failed })
     }
-
-    /// Finishes a block status or a failed read.
-    fn query_answered(
-        &mut self,
-        epoch: Epoch,
-        id: QueryId,
-        result: Result<QueryData, RequestFailure>,
-    ) -> Option<SessionEvent> {
-        self.partial_reads.remove(&id);
-        let query = self.session.pending_query(id)?;
-        let (RequestContext { token, in_pieces, .. }, done) =
-            self.session.query_answered(epoch, id)?;
-        let failed = |result: Result<_, _>| result.err().unwrap_or(RequestFailure::Io);
-        Some(match (query, result) {
-            (Query::Read { .. }, result) => {
-                let at = if in_pieces { done } else { 0 };
-                SessionEvent::Read { token, at, result: Err(failed(result)) }
-            }
-            (Query::BlockStatus { .. }, Ok(QueryData::Extents(extents))) => {
-                SessionEvent::Status { token, result: Ok(extents) }
-            }
-            (Query::BlockStatus { .. }, result) => {
-                SessionEvent::Status { token, result: Err(failed(result)) }
-            }
-        })
-    }
-
-    /// Handles the next piece of a read, which may be the whole read.
-    fn piece(&mut self, epoch: Epoch, id: QueryId, piece: ReadData) -> Option<SessionEvent> {
-        let (len, holes) = match self.session.pending_query(id) {
-            Some(Query::Read { len, holes, .. }) => (len, holes),
-            _ => (0, false),
-        };
-        match self.session.read_piece(epoch, id, piece.bytes.len() as u64) {
-            PieceResult::Ignored => None,
-            PieceResult::Detached => {
-                self.lost();
-                None
-            }
-            PieceResult::Part { at, token: &RequestContext { token, in_pieces: true, .. } } => {
-                Some(SessionEvent::Piece { token, at, data: piece })
-            }
-            PieceResult::Part { .. } => {
-                let data = self.partial_reads.entry(id).or_default();
-                let len = usize::try_from(len).unwrap_or(usize::MAX);
-                data.bytes.reserve_exact(len - data.bytes.len());
-                append(data, &piece, holes);
-                None
-            }
-            PieceResult::Last { at, token: RequestContext { token, .. } } => {
-                let (at, data) = match self.partial_reads.remove(&id) {
-                    Some(mut data) => {
-                        append(&mut data, &piece, holes);
-                        (0, ReadData { bytes: data.bytes.into(), runs: data.runs })
-                    }
-                    None => (at, piece),
-                };
-                Some(SessionEvent::Read { token, at, result: Ok(data) })
-            }
-        }
-    }
 }
 
 /// Fails if the process stops. A route outlives a local replica that has moved away. It then names
 /// another leader, to which the session resends its requests.
 fn check_open(route: &watch::Receiver<Route>) -> Result<(), GroupStopped> {
     route.has_changed().map(drop).map_err(|_| GroupStopped)
-}
-
-/// Appends a piece of a read. Without `holes`, all data is merged into one run.
-fn append(data: &mut ReadBuffer, piece: &ReadData, holes: bool) {
-    let start = data.bytes.len();
-    data.bytes.extend_from_slice(&piece.bytes);
-    for run in &piece.runs {
-        let range = start + run.range.start..start + run.range.end;
-        match data.runs.last_mut() {
-            Some(last) if last.is_zero == run.is_zero || !holes => {
-                last.range.end = range.end;
-                last.is_zero &= run.is_zero;
-            }
-            _ => data.runs.push(Run { range, is_zero: run.is_zero }),
-        }
-    }
 }
 
 /// Opens or resumes the session through the replica in this process.

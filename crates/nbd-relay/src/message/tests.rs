@@ -31,6 +31,9 @@ fn a_move_that_could_send_the_caller_in_a_circle_is_refused() {
     FromLeader::decode(frame(&wire(|out| reply.put(out)))).unwrap_err();
 }
 
+const ENTRY: nbd_model::EntryId =
+    nbd_model::EntryId { index: nbd_model::LogIndex(7), term: nbd_model::Term(2) };
+
 fn owner() -> Owner {
     Owner { node: 5, incarnation: 6 }
 }
@@ -56,7 +59,16 @@ fn front_end_messages_round_trip() {
     let read = Query::Read { offset: 7, len: 64 << 20, holes: true };
     let status = Query::BlockStatus { offset: 1, len: 1 << 40, extents_max: 4 };
     for message in [
+        FromCaller::Follow(Hello { forward: false, ..hello.clone() }),
         FromCaller::Hello(hello),
+        FromCaller::LocalRead(LocalReadRequest::Lease(QueryId(3))),
+        FromCaller::LocalRead(LocalReadRequest::Require(ENTRY)),
+        FromCaller::LocalRead(LocalReadRequest::Report(crate::ReadReport {
+            reads: 1,
+            bytes: 2,
+            total_ns: 4,
+            longest_ns: 3,
+        })),
         FromCaller::Query { id: QueryId(8), query: read },
         FromCaller::Query { id: QueryId(u64::MAX), query: status },
         FromCaller::Trace { id: 7, trace_id: u128::MAX - 1, span_id: 1 << 63 },
@@ -215,6 +227,13 @@ fn leader_messages_round_trip() {
             wait: Duration::from_micros(1500),
         }),
         FromLeader::Revoked,
+        FromLeader::Lease(LeaseNotice::Offer),
+        FromLeader::Lease(LeaseNotice::Position(ENTRY.index)),
+        FromLeader::Lease(LeaseNotice::Answer(QueryId(3), None)),
+        FromLeader::Lease(LeaseNotice::Answer(
+            QueryId(3),
+            Some(nbd_model::ReadLease { time: Duration::from_millis(9), changed: ENTRY }),
+        )),
     ] {
         let wire = wire(|out| message.clone().put(out));
         assert!(FromLeader::decode(frame(&wire)) == Ok(message));

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use nbd_consensus::Timestamp;
 use nbd_front::{AttachRequest, AttachmentEvent, unix_time_ms};
 use nbd_model::{Epoch, SessionId, VolumeId, VolumeLimits};
-use nbd_relay::Caller;
+use nbd_relay::{Caller, ReadReport};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -57,8 +57,8 @@ struct IoCounters {
 }
 
 impl IoCounters {
-    fn read(&self, bytes: u64, elapsed_ns: u64) {
-        self.reads.fetch_add(1, Ordering::Relaxed);
+    fn read(&self, count: u64, bytes: u64, elapsed_ns: u64) {
+        self.reads.fetch_add(count, Ordering::Relaxed);
         self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.read_ns.fetch_add(elapsed_ns, Ordering::Relaxed);
     }
@@ -93,6 +93,8 @@ pub struct Attachment {
     /// Milliseconds since 1970.
     pub attached_ms: u64,
     counts: IoCounters,
+    /// The reads among `counts` that a follower has answered.
+    local_reads: AtomicU64,
     pub(crate) recent: RecentCounters,
     /// The limits under which the front end got its credit. `None` after a revocation. The lock
     /// orders grants and revocations.
@@ -118,6 +120,7 @@ impl Attachment {
             caller,
             attached_ms,
             counts: IoCounters::default(),
+            local_reads: AtomicU64::new(0),
             recent: RecentCounters::default(),
             credited_under: Mutex::new(Some(VolumeLimits::NONE)),
             pending: AtomicU32::new(0),
@@ -139,8 +142,25 @@ impl Attachment {
     /// Counts a completed read.
     pub(crate) fn read(&self, bytes: u64, arrived: Timestamp, now: Timestamp) {
         let elapsed_ns = now.0.saturating_sub(arrived.0);
-        self.counts.read(bytes, elapsed_ns);
+        self.counts.read(1, bytes, elapsed_ns);
         self.recent.reads.record(bytes, elapsed_ns, now);
+    }
+
+    pub fn local_reads(&self) -> u64 {
+        self.local_reads.load(Ordering::Relaxed)
+    }
+
+    /// Counts reads that a follower has answered. The histogram gets the slowest one, and the mean
+    /// of the others.
+    pub(crate) fn read_locally(&self, report: ReadReport, now: Timestamp) {
+        let ReadReport { reads, bytes, total_ns, longest_ns } = report;
+        let Ok(count @ 1..) = u32::try_from(reads) else { return };
+        self.counts.read(reads, bytes, total_ns);
+        self.local_reads.fetch_add(reads, Ordering::Relaxed);
+        self.recent.reads.record(bytes, longest_ns, now);
+        if let Some(mean_ns) = total_ns.saturating_sub(longest_ns).checked_div(reads - 1) {
+            self.recent.reads.record_many(count - 1, 0, mean_ns, now);
+        }
     }
 
     /// Sends an event that [`nbd_front::limits::NOTIFICATIONS_MAX`] counts, so there is room.

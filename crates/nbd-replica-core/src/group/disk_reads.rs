@@ -4,13 +4,15 @@
 //! long, the leader transfers leadership. See `stalled_disk.rs` in `nbd-shard`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Counts the reads of a shard. Both numbers only grow.
 #[derive(Debug, Default)]
 pub(crate) struct DiskReads {
     begun: AtomicU64,
     ended: AtomicU64,
+    /// The result of the last check.
+    were_stalled: AtomicBool,
 }
 
 /// Counts a read as pending until dropped.
@@ -25,6 +27,10 @@ pub(crate) struct DiskReadWatch {
 }
 
 impl DiskReads {
+    pub(crate) fn were_stalled(&self) -> bool {
+        self.were_stalled.load(Ordering::Relaxed)
+    }
+
     /// Registers a read that may wait for the disk.
     pub(crate) fn begin(self: &Arc<Self>) -> DiskRead {
         self.begun.fetch_add(1, Ordering::Relaxed);
@@ -43,7 +49,9 @@ impl DiskReadWatch {
     pub(crate) fn is_stalled(&mut self, reads: &DiskReads) -> bool {
         let ended = reads.ended.load(Ordering::Relaxed);
         let before = std::mem::replace(&mut self.ended, ended);
-        before == ended && reads.begun.load(Ordering::Relaxed) != ended
+        let is_stalled = before == ended && reads.begun.load(Ordering::Relaxed) != ended;
+        reads.were_stalled.store(is_stalled, Ordering::Relaxed);
+        is_stalled
     }
 }
 

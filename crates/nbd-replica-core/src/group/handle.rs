@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_consensus::{RaftStatus, Role, Timestamp};
 use nbd_front::{GroupStopped, Route, RunError};
 use nbd_model::{
-    EntryId, Formation, LogIndex, MembershipChange, NodeName, Outcome, Rejection, ReplicaId,
-    ShardId, Split, Term, decode_all,
+    EntryId, Epoch, Formation, LogIndex, MembershipChange, NodeName, Outcome, ReadLease, Rejection,
+    ReplicaId, SessionId, ShardId, Split, Term, decode_all,
 };
 use nbd_rpc::Credentials;
 use nbd_rpc::v1::{SpaceReport, TraceNote};
@@ -54,7 +55,9 @@ pub(super) enum ControlEvent {
     ReadBack(Vec<nbd_consensus::Entry>),
     Saved { is_ok: bool },
     Fetched { first: LogIndex, entries: Vec<nbd_consensus::Entry> },
-    Transfer(ReplicaId),
+    Transfer(ReplicaId, oneshot::Sender<Duration>),
+    GrantLease(SessionId, Epoch, oneshot::Sender<Option<ReadLease>>),
+    ReturnLease(SessionId, Epoch),
     ResyncReady(Box<ShardSnapshot>),
     Installed,
     InstallRefused,
@@ -166,6 +169,10 @@ impl GroupHandle {
 
     pub fn standing(&self) -> &Standing {
         &self.standing
+    }
+
+    pub(crate) fn shared_standing(&self) -> Arc<Standing> {
+        Arc::clone(&self.standing)
     }
 
     /// Cancelling this token stops the replica for good, and **deletes its data**. A shutdown does
@@ -334,9 +341,37 @@ impl GroupHandle {
         answer.await.map_err(|_| GroupStopped)
     }
 
-    /// Starts a leadership transfer, if this replica leads.
+    /// Starts a leadership transfer, if this replica leads. Returns once the read leases of front
+    /// ends no longer delay it.
     pub async fn transfer(&self, to: ReplicaId) -> Result<(), GroupStopped> {
-        self.notify(ControlEvent::Transfer(to)).await
+        let (reply, answer) = oneshot::channel();
+        self.notify(ControlEvent::Transfer(to, reply)).await?;
+        let delay = answer.await.map_err(|_| GroupStopped)?;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        Ok(())
+    }
+
+    /// Lets a session read from a follower for a short time, or for one read.
+    pub(crate) async fn grant_lease(&self, session: SessionId, epoch: Epoch) -> Option<ReadLease> {
+        let grant = || async move {
+            let (reply, answer) = oneshot::channel();
+            self.notify(ControlEvent::GrantLease(session, epoch, reply)).await.ok()?;
+            answer.await.ok()?
+        };
+        let lease = grant().await?;
+        if !lease.time.is_zero() {
+            return Some(lease);
+        }
+        self.barrier().await.ok()?;
+        grant().await
+    }
+
+    /// Reports that the front end of a session has stopped reading.
+    pub(crate) fn return_lease(&self, session: SessionId, epoch: Epoch) {
+        // Without the event, the lease only ends a moment later.
+        self.try_notify(ControlEvent::ReturnLease(session, epoch));
     }
 
     /// Reports that a checkpoint is durable.

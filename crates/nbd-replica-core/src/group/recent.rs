@@ -114,11 +114,16 @@ impl Requests {
 impl Windows {
     /// Counts a request that was answered at `now`.
     pub(crate) fn record(&self, bytes: u64, elapsed_ns: u64, now: Timestamp) {
+        self.record_many(1, bytes, elapsed_ns, now);
+    }
+
+    /// Counts requests that have `bytes` in all, and took `elapsed_ns` each.
+    pub(crate) fn record_many(&self, count: u32, bytes: u64, elapsed_ns: u64, now: Timestamp) {
         let period = period(now);
         let window = &self.0[usize::from(period % 2 == 1)];
         if window.enter(period) {
             window.bytes.fetch_add(bytes, Ordering::Relaxed);
-            window.buckets[bucket(elapsed_ns)].fetch_add(1, Ordering::Relaxed);
+            window.buckets[bucket(elapsed_ns)].fetch_add(count, Ordering::Relaxed);
         }
     }
 }

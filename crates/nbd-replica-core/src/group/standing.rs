@@ -18,6 +18,8 @@ pub struct Standing {
     why: RwLock<Option<Supersession>>,
     is_unchecked_copy: AtomicBool,
     replayed: AtomicU64,
+    /// The id of the running replica while it may answer reads as a follower, or 0.
+    readable: AtomicU64,
     conflicts: RwLock<BTreeMap<NodeName, Conflict>>,
     /// See [`GroupHandle::ended`](super::handle::GroupHandle::ended).
     pub(super) ended: CancellationToken,
@@ -60,6 +62,18 @@ impl Standing {
 
     pub fn note_replayed(&self, applied: LogIndex) {
         self.replayed.store(applied.0, Ordering::Relaxed);
+    }
+
+    /// Whether the replica may answer reads as a follower. Check this before and after a read.
+    pub(crate) fn serves_follower_reads(&self) -> bool {
+        let readable = self.readable.load(Ordering::Acquire);
+        readable != 0
+            && readable != self.superseded.load(Ordering::Acquire)
+            && !self.has_conflicts()
+    }
+
+    pub(super) fn set_readable(&self, replica: Option<ReplicaId>) {
+        self.readable.store(replica.map_or(0, ReplicaId::get), Ordering::Release);
     }
 
     /// Records which replica of `node` conflicts with this one, if any. True if that is new.

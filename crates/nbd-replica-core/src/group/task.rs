@@ -234,6 +234,7 @@ impl GroupTask {
             }
         };
         self.mailbox.lease.0.store(0, Ordering::Release);
+        self.handle.standing().set_readable(None);
         self.handle.write_throttle().clear();
         if ends_replica { self.end_replica().await } else { None }
     }
@@ -314,7 +315,17 @@ impl GroupTask {
             ControlEvent::Fetched { first, entries } => {
                 self.step(ReplicaEvent::Fetched { first, entries })
             }
-            ControlEvent::Transfer(to) => self.step(ReplicaEvent::TransferLeader(to)),
+            ControlEvent::Transfer(to, reply) => {
+                self.step(ReplicaEvent::TransferLeader(to));
+                let _ = reply.send(self.parts.replica.read_leases_left(clock::now()));
+            }
+            ControlEvent::GrantLease(session, epoch, reply) => {
+                let lease = self.parts.replica.grant_read_lease(clock::now(), session, epoch);
+                let _ = reply.send(lease.filter(|_| !self.is_superseded()));
+            }
+            ControlEvent::ReturnLease(session, epoch) => {
+                self.parts.replica.return_read_lease(session, epoch);
+            }
             ControlEvent::ResyncReady(snapshot) => self.step(ReplicaEvent::ResyncReady(*snapshot)),
             ControlEvent::Installed => self.step(ReplicaEvent::Installed),
             ControlEvent::InstallRefused => self.step(ReplicaEvent::InstallRefused),
@@ -443,6 +454,8 @@ impl GroupTask {
         }
         actions.send.retain(|message| !self.handle.standing().conflicts_with(message.to));
         self.mailbox.lease.0.store(lease, Ordering::Release);
+        let is_readable = self.parts.replica.serves_follower_reads();
+        self.handle.standing().set_readable(is_readable.then_some(self.parts.replica_id));
         if !actions.commit_times.is_empty() {
             // One clock read covers all entries applied in this step.
             let took = clock::now().0.saturating_sub(now.0);

@@ -6,6 +6,7 @@
 //! - `attachments`: the registry of all attachments and their I/O totals.
 //! - `credit`: enforces the limits of volumes.
 //! - [`read`]: reads under the leader's lease or after a barrier.
+//! - `permit`: what a read checks before and after it has the data, also at a follower.
 //! - `space`: reserves disk space for mutations.
 //! - `quotas`: admits the commands that can grow a project.
 //! - `splits`: what the leader refuses after a split.
@@ -25,6 +26,7 @@ mod due_snapshots;
 mod expiry;
 mod flattens;
 mod local_attachment;
+mod permit;
 mod quotas;
 pub mod read;
 mod recovered;
@@ -53,7 +55,7 @@ use nbd_model::{
 use nbd_service::trace::Tracer;
 use nbd_service::{LiveCluster, Shutdown};
 use parking_lot::Mutex;
-use tokio::sync::{RwLock, mpsc};
+use tokio::sync::{RwLock, Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -82,6 +84,8 @@ pub struct HostingSettings {
     pub live: LiveCluster,
     /// All reads may use the lease, and not only those of exclusive sessions.
     pub shares_lease: bool,
+    /// Leaders offer read leases, and followers answer reads.
+    pub local_reads: bool,
     pub flatten_bytes_per_second: u64,
     pub session_expiry: Duration,
     pub writer_timeout: Duration,
@@ -97,6 +101,8 @@ pub struct HostingContext {
     pub(crate) admission: Admission,
     pub flattens: Flattens,
     pub(crate) repair: Arc<dyn BlockRepair>,
+    /// Limits the repairs that no read waits for.
+    repair_permits: Arc<Semaphore>,
     other_shards: Arc<dyn OtherShards>,
     quota_locks: quotas::Locks,
     pub shutdown: Shutdown,
@@ -121,6 +127,7 @@ impl HostingContext {
             admission,
             flattens: Flattens::new(settings.flatten_bytes_per_second),
             repair,
+            repair_permits: Arc::new(Semaphore::new(read::BACKGROUND_REPAIRS_MAX)),
             other_shards,
             quota_locks: quotas::Locks::default(),
             shutdown: shutdown.clone(),
@@ -269,6 +276,10 @@ impl HostedShard {
                 let mode = if is_incoming { WriterMode::Incoming } else { WriterMode::Migratable };
                 self.make_way_for(&claim, mode).await?;
             }
+            // A front end closes only its own sessions, and has stopped reading by then.
+            Some(Command::CloseSession { session, epoch }) => {
+                self.group.return_lease(session, epoch)
+            }
             Some(Command::TakeOver { volume, .. }) => return self.take_over(command, volume).await,
             _ => {}
         }
@@ -411,5 +422,16 @@ impl LocalReplica for HostedShard {
         answers: mpsc::Sender<AttachmentEvent>,
     ) -> Box<dyn LocalAttachment> {
         Box::new(HostedAttachment::new(self.clone(), session, answers))
+    }
+
+    fn follow(
+        &self,
+        session: AttachRequest,
+        answers: mpsc::Sender<AttachmentEvent>,
+    ) -> Option<Box<dyn LocalAttachment>> {
+        if !self.accepts_local_reads() {
+            return None;
+        }
+        Some(Box::new(HostedAttachment::at_follower(self.clone(), session, answers)))
     }
 }

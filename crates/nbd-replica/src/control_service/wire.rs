@@ -106,6 +106,7 @@ pub(super) fn session(
         attached_ms: attachment.attached_ms,
         counts: Some(counts(&attachment.totals())),
         pending: attachment.pending(),
+        local_reads: attachment.local_reads(),
         tls: attachment.caller.certificate.is_some(),
         certificate: attachment.caller.certificate.clone().unwrap_or_default(),
     });

@@ -60,6 +60,7 @@ READ and WRITTEN count the bytes since the session attached to the current LEADE
 ACCESS is `shared`, `ro` (read-only), or `single` (the only writer) with the writer ID, if any.
 An incoming writer is marked as `waiting` until its first write.
 CERTIFICATE is the name in the certificate of a client that uses TLS.
+LOCAL is the share of the reads that a follower on the machine of VIA has answered.
 A lost client has had no contact with the cluster for 10 seconds. `nbdctl volume rm` ignores it,
 unless it still holds the volume as its single writer.";
 
@@ -97,6 +98,7 @@ fn list(
         Column::right("PENDING"),
         Column::left("ACCESS"),
         Column::left("CERTIFICATE"),
+        Column::right("LOCAL"),
     ];
     context.list(request, limit.into(), columns, |out, session: &Session| {
         let mut row = vec![human::visible(&session.id).into(), human::name(&session.volume).into()];
@@ -120,6 +122,10 @@ fn list(
         row.push(access(session).into());
         let certificate = session.attachment.as_ref().and_then(|it| it.certificate.as_deref());
         row.push(certificate.map_or_else(Cell::none, |name| human::visible(name).into()));
+        let attachment = session.attachment.as_ref();
+        let share = attachment
+            .and_then(|it| it.local_reads.saturating_mul(100).checked_div(it.counts.reads));
+        row.push(share.map_or_else(Cell::none, |percent| format!("{percent}%").into()));
         row
     })
 }

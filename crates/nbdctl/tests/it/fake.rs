@@ -267,7 +267,8 @@ impl FakeState {
                  "single_writer": true, "writer_id": "5f0c1a7e9b3d4c6281e0a4d7c2b9f813",
                  "epoch": 2, "attachment": {"client": "10.0.0.9:50312", "via": "nbd-lb",
                  "leader": "nbd-1-1", "since": ago(5 * 60 + 5), "attached": ago(100), "counts":
-                 counts(5), "pending": 3, "tls": true, "certificate": "alice"}},
+                 counts(5), "pending": 3, "tls": true, "certificate": "alice",
+                 "local_reads": 4500}},
                 {"id": "00000000000000000000000000000def", "volume": "vol 1", "shard": 1,
                  "epoch": 1, "attachment": null, "lost": {"expires_in_seconds": 3540}},
             ])),

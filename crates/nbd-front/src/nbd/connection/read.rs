@@ -1,4 +1,4 @@
-//! Reads and block status. A local leader serves small cached reads inline. All other queries go
+//! Reads and block status. A local replica serves small cached reads inline. All other queries go
 //! through the session.
 
 use std::ops::Range;
@@ -60,7 +60,7 @@ impl Connection {
         self.read_window = if is_wide { READ_WINDOW_BYTES_MAX } else { OUTPUT_BYTES_MAX };
     }
 
-    /// Answers a read from a local leader's cache. Returns `false` if this would need a wait.
+    /// Answers a read from a local replica's cache. Returns `false` if this would need a wait.
     fn read_inline(&mut self, to: ReplyTo, offset: u64, len: u64, holes: bool) -> bool {
         let mut data = std::mem::take(&mut self.scratch);
         let done = self.client.try_read(offset, len, holes, &mut data);

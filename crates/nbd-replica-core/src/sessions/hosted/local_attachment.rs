@@ -10,7 +10,9 @@ use nbd_front::{
     AttachRequest, AttachmentEvent, BoxFuture, BudgetShare, GroupStopped, LocalAttachment,
     ReadBuffer, ReservedMutation, SpaceGuard,
 };
-use nbd_model::{CommandHeader, CommandKind, SessionId, decode_all, is_intact};
+use nbd_model::{
+    CommandHeader, CommandKind, EntryId, FormatLevel, SessionId, decode_all, is_intact,
+};
 use nbd_relay::{Credit, RequestFailure};
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::spawn_blocking;
@@ -18,14 +20,14 @@ use nbd_session::{Query, QueryId};
 use tokio::sync::mpsc;
 use tracing::error;
 
-use super::attachments::AttachmentGuard;
+use super::attachments::{AttachmentGuard, Attachments};
+use super::permit::Permit;
 use super::read::{CachedRead, FinishedRead, LocalQuery, QueryError, ReadTarget};
 use super::space::ExactReservation;
 use super::{HostedShard, trim};
 use crate::fairness::{Entrance, Turn};
 use crate::group::attachment::{Attachment, InFlightRequest};
 use crate::group::clock;
-use crate::group::handle::ReadPermit;
 use crate::group::reply::{MutationReservation, Reply};
 
 /// An attachment to a replica in this process. Replies go to `answers`, which must have capacity
@@ -54,7 +56,7 @@ impl HostedAttachment {
         let reader = shard.group.reader();
         let waiting = reader.is_waiting(volume, session).then(|| (session, AtomicBool::new(false)));
         let (branch, is_exclusive) = (reader.session_branch(session), reader.is_exclusive(session));
-        let target = ReadTarget { id: volume, branch, is_exclusive };
+        let target = ReadTarget { id: volume, branch, is_exclusive, follows: None };
         // `end_attachments` handles the sessions that close after the registration.
         if branch.is_none() {
             shard.end_attachment(&guard.attachment);
@@ -63,6 +65,29 @@ impl HostedAttachment {
         let entrance =
             shard.hosting.admission.entrance(shard.group.shard(), volume, answers.clone());
         Self { shard, target, waiting, answers, guard, entrance }
+    }
+
+    /// Serves the reads of a session that is attached to the leader. That leader lists the session
+    /// and counts these reads, so this node does not.
+    pub(crate) fn at_follower(
+        shard: HostedShard,
+        attaching: AttachRequest,
+        answers: mpsc::Sender<AttachmentEvent>,
+    ) -> Self {
+        let (id, follows) = (attaching.volume, Some((attaching.session, EntryId::default())));
+        let target = ReadTarget { id, branch: None, is_exclusive: true, follows };
+        let guard = Attachments::default().register(attaching, answers.clone());
+        let entrance = shard.hosting.admission.entrance(shard.group.shard(), id, answers.clone());
+        Self { shard, target, waiting: None, answers, guard, entrance }
+    }
+
+    /// Whether this leader offers read leases. A waiting writer gets them after its take-over.
+    pub(crate) fn offers_leases(&self) -> bool {
+        self.shard.hosting.settings.local_reads
+            && self.target.follows.is_none()
+            && (self.target.is_exclusive || self.waiting.is_some())
+            // A front end of an earlier release would end the relay at the unknown message.
+            && self.attachment().caller.level_max >= FormatLevel::HEALING
     }
 
     /// The target of the next read. A waiting writer becomes exclusive when this replica applies
@@ -77,7 +102,7 @@ impl HostedAttachment {
         ReadTarget { is_exclusive, ..self.target }
     }
 
-    const fn attachment(&self) -> &Arc<Attachment> {
+    pub(crate) const fn attachment(&self) -> &Arc<Attachment> {
         &self.guard.attachment
     }
 
@@ -281,13 +306,19 @@ impl LocalAttachment for HostedAttachment {
         self.shard.grant_credit(self.attachment(), wanted);
     }
 
+    fn require(&mut self, entry: EntryId) {
+        if let Some((_, needed)) = &mut self.target.follows {
+            *needed = entry;
+        }
+    }
+
     fn query(&self, id: QueryId, query: Query, trace: Option<Context>) {
         let span = trace.and_then(|parent| self.query_span(parent, &query, Kind::Internal));
         let trace = span.as_ref().map(Span::context);
         let local_query =
             LocalQuery { shard: self.shard.clone(), target: self.read_target(), query, trace };
-        let permit = self.shard.read_permit(local_query.target.is_exclusive);
-        let arrived = permit.as_ref().map_or_else(clock::now, ReadPermit::since);
+        let permit = self.shard.permit(local_query.target);
+        let arrived = permit.as_ref().map_or_else(clock::now, Permit::since);
         let in_flight = InFlightRequest::begin(self.attachment(), arrived);
         let mut answer = QueryReply::new(self.answers.clone(), id, in_flight, query);
         answer.trace = span;

@@ -1,16 +1,18 @@
 //! Answers reads and block status queries at the leader, under its lease or after a barrier.
-//! Damaged blocks are fetched from other replicas.
+//! Damaged blocks are fetched from other replicas. A follower only tries a read once, because its
+//! front end then asks the leader.
 
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_consensus::Timestamp;
 use nbd_front::{QueryData, ReadData, RunError};
-use nbd_model::VolumeId;
 use nbd_model::limits::BLOCK_BYTES;
+use nbd_model::{EntryId, SessionId, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use nbd_relay::{RequestFailure, Run};
 use nbd_service::trace::{Context, Kind, Span};
@@ -21,7 +23,7 @@ use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::HostedShard;
-use crate::group::handle::ReadPermit;
+use super::permit::Permit;
 
 /// How long a read waits for intact copies of damaged blocks. Enough for a restart of the only
 /// replica that has them.
@@ -29,6 +31,9 @@ const REPAIR_MAX: Duration = Duration::from_secs(30);
 
 /// Delay before asking the other replicas again.
 const REPAIR_PAUSE: Duration = Duration::from_millis(100);
+
+/// Maximum repairs that reads at followers have started. A later read reports the other damage.
+pub(super) const BACKGROUND_REPAIRS_MAX: usize = 4;
 
 /// Why no intact copy of a block is available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -92,13 +97,17 @@ pub struct ReadTarget {
     pub branch: Option<VolumeId>,
     /// See [`ShardReader::is_exclusive`].
     pub is_exclusive: bool,
+    /// At a follower: the session, and the entry that the read needs. The session must stay open
+    /// during the read, which replaces the check of the branch.
+    pub follows: Option<(SessionId, EntryId)>,
 }
 
 impl ReadTarget {
     /// Plans a read. The plan knows its branch, so the check needs no further lock.
     fn resolve(self, reader: &ShardReader, offset: u64, len: u64) -> Result<ReadPlan, ReadError> {
         let plan = reader.resolve(self.id, offset, len)?;
-        if Some(plan.branch()) == self.branch { Ok(plan) } else { Err(ReadError::UnknownVolume) }
+        let is_attached = Some(plan.branch()) == self.branch || self.follows.is_some();
+        if is_attached { Ok(plan) } else { Err(ReadError::UnknownVolume) }
     }
 
     /// Whether all that was read up to now belongs to the session. A volume never returns to an
@@ -126,6 +135,9 @@ impl LocalQuery {
 
     /// Answers the query under the lease, or after a barrier if there is no lease.
     pub async fn answer(self) -> Result<QueryData, QueryError> {
+        if self.target.follows.is_some() {
+            return self.answer_as_follower().await.ok_or(QueryError::Failed(RequestFailure::Io));
+        }
         let mut damaged_since = None;
         loop {
             let permit = self.shard.read_permit(self.target.is_exclusive);
@@ -161,6 +173,26 @@ impl LocalQuery {
         }
     }
 
+    async fn answer_as_follower(&self) -> Option<QueryData> {
+        let permit = self.shard.permit(self.target)?;
+        match self.clone().read_on_blocking_pool().await.ok().filter(|_| permit.is_valid())? {
+            LocalResult::Complete(data) => Some(data),
+            LocalResult::Damaged(partial) => {
+                let hosting = &self.shard.hosting;
+                hosting.corrupt.increment();
+                let turn = Arc::clone(&hosting.repair_permits).try_acquire_owned().ok()?;
+                let repair = hosting.repair.fetch(self.target.id, partial.damaged);
+                let stopping = hosting.shutdown.token();
+                hosting.shutdown.spawn(async move {
+                    let _turn = turn;
+                    // The fetch logs its failure.
+                    let _ = stopping.run_until_cancelled(repair).await;
+                });
+                None
+            }
+        }
+    }
+
     async fn read_on_blocking_pool(self) -> Result<LocalResult, ReadError> {
         let _span = self.span("disk");
         run_blocking(move || self.read_store()).await
@@ -168,7 +200,7 @@ impl LocalQuery {
 
     /// The fast path: answers under `permit` on the calling thread, which may block. On `None`,
     /// fall back to [`LocalQuery::answer`].
-    pub(super) fn answer_blocking(&self, permit: &ReadPermit) -> Option<QueryData> {
+    pub(super) fn answer_blocking(&self, permit: &Permit) -> Option<QueryData> {
         let span = self.span("disk");
         let result = self.read_store();
         drop(span);
@@ -265,7 +297,7 @@ fn put_block(bytes: &mut [u8], offset: u64, block: u64, content: &[u8]) {
 /// A read under the lease that takes only bytes in memory. It reports no errors: the slow path on
 /// the blocking pool tries again and reports them.
 pub(crate) struct CachedRead {
-    permit: ReadPermit,
+    permit: Permit,
     plan: ReadPlan,
 }
 
@@ -277,7 +309,7 @@ impl CachedRead {
         offset: u64,
         len: u64,
     ) -> Option<Self> {
-        let permit = shard.read_permit(target.is_exclusive)?;
+        let permit = shard.permit(target)?;
         let plan = target.resolve(shard.group.reader(), offset, len).ok()?;
         Some(Self { permit, plan })
     }

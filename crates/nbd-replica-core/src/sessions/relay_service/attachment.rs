@@ -4,6 +4,8 @@
 //! the group task, and cached reads of up to 1 MiB run inline. The task stops reading from a caller
 //! that does not read its replies.
 
+mod local_reads;
+
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -19,16 +21,17 @@ use nbd_front::{
     LocalAttachment as _, ReceiveStatus, RelayStream, RunError, Subject,
 };
 use nbd_model::command::COMMAND_HEADER_BYTES;
-use nbd_model::{CommandHeader, Epoch, Outcome, SessionId, ShardId, encode_open_session};
+use nbd_model::{CommandHeader, Epoch, LogIndex, Outcome, SessionId, ShardId, encode_open_session};
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
 use nbd_relay::{
-    ALIVE_INTERVAL, AttachReply, FromCaller, FromLeader, Hello, PIECE_BYTES_MAX, put_bytes,
+    ALIVE_INTERVAL, AttachReply, FromCaller, FromLeader, Hello, LeaseNotice, PIECE_BYTES_MAX,
+    put_bytes,
 };
 use nbd_rpc::CallRefusal;
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_session::{Query, QueryId};
 use tokio::io::Ready;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::piece::CachedPiece;
@@ -82,12 +85,13 @@ impl From<GroupStopped> for RelayEnd {
 pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<(), RelayEnd> {
     let begin = async {
         let hello = tokio::time::timeout(HELLO_TIMEOUT, hello(relay)).await;
-        let hello = hello.map_err(|_| RelayEnd::closed("timed out waiting for the hello"))??;
+        let (hello, follows) =
+            hello.map_err(|_| RelayEnd::closed("timed out waiting for the hello"))??;
         let shard = shard(shared, &hello).map_err(RelayEnd::closed)?;
         caller::admit(shared, &relay.credentials(), &shard.group, &hello)?;
-        Ok::<_, RelayEnd>((hello, shard))
+        Ok::<_, RelayEnd>((hello, follows, shard))
     };
-    let (hello, replica) = tokio::select! {
+    let (hello, follows, replica) = tokio::select! {
         begun = begin => begun?,
         () = shared.shutdown.started() => return Err(stopping()),
     };
@@ -102,7 +106,7 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
         };
     }
     let reply = tokio::select! {
-        reply = open(shard, &hello) => reply?,
+        reply = open(shard, &hello, follows) => reply?,
         () = shared.shutdown.started() => return Err(stopping()),
     };
     send(relay, FromLeader::AttachReply(reply));
@@ -111,13 +115,15 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
         return Err(RelayEnd::closed("not attached"));
     }
     // The reply leaves together with a revocation of credit, so that no request escapes the limits.
-    RelayAttachment::new(shared, &replica, &hello, relay).run().await
+    RelayAttachment::new(shared, &replica, &hello, follows, relay).run().await
 }
 
-async fn hello(relay: &mut RelayStream) -> Result<Hello, RelayEnd> {
+/// Also returns whether the caller only wants to read from a follower.
+async fn hello(relay: &mut RelayStream) -> Result<(Hello, bool), RelayEnd> {
     loop {
         match next(relay)? {
-            Some(FromCaller::Hello(hello)) => return Ok(hello),
+            Some(FromCaller::Hello(hello)) => return Ok((hello, false)),
+            Some(FromCaller::Follow(hello)) => return Ok((hello, true)),
             Some(_) => return Err(RelayEnd::closed("the first message must be a hello")),
             None => {
                 let ready = relay.ready(true).await?;
@@ -149,8 +155,12 @@ fn shard(shared: &Shared, hello: &Hello) -> Result<Arc<RunningReplica>, CallRefu
     shared.shards.get(shard).ok_or(CallRefusal::Shard(shard))
 }
 
-/// Opens or resumes the session in the log.
-async fn open(shard: &HostedShard, hello: &Hello) -> Result<AttachReply, RelayEnd> {
+/// Opens or resumes the session in the log, unless the caller `follows`.
+async fn open(shard: &HostedShard, hello: &Hello, follows: bool) -> Result<AttachReply, RelayEnd> {
+    if follows {
+        let reply = shard.accepts_local_reads().then_some(AttachReply::Attached);
+        return reply.ok_or_else(|| RelayEnd::closed("this replica serves no local reads now"));
+    }
     if !shard.group.route().borrow().serving {
         return Ok(AttachReply::NotLeader);
     }
@@ -192,6 +202,8 @@ struct RelayAttachment<'a> {
     input: InputState,
     /// Number of in-flight mutations.
     unanswered: usize,
+    /// The last [`LeaseNotice::Position`]. `None` until the caller asks for a lease.
+    position: Option<LogIndex>,
     /// Limits the unanswered queries.
     query_permits: Arc<Semaphore>,
     /// Limits the running queries.
@@ -215,11 +227,13 @@ impl<'a> RelayAttachment<'a> {
         shared: &'a Shared,
         replica: &RunningReplica,
         hello: &Hello,
+        follows: bool,
         relay: &'a mut RelayStream,
     ) -> Self {
         let Hello { session, epoch, volume, .. } = *hello;
         let caller = hello.caller.clone();
         let attaching = AttachRequest { session, epoch, volume, caller };
+        let attach = if follows { HostedAttachment::at_follower } else { HostedAttachment::new };
         let (sender, answers) = mpsc::channel(ANSWERS_MAX);
         let (pieces_sender, pieces) = mpsc::channel(PIECES_MAX);
         let mut clock = tokio::time::interval(ALIVE_INTERVAL);
@@ -230,12 +244,13 @@ impl<'a> RelayAttachment<'a> {
             session,
             epoch,
             budget: replica.relay_budget.clone(),
-            local: HostedAttachment::new(replica.hosted.clone(), attaching, sender),
+            local: attach(replica.hosted.clone(), attaching, sender),
             answers,
             pieces,
             pieces_sender,
             input: InputState::Ready,
             unanswered: 0,
+            position: None,
             query_permits: Arc::new(Semaphore::new(QUERIES_MAX)),
             run_permits: Arc::new(Semaphore::new(QUERIES_AT_ONCE)),
             scratch: Vec::new(),
@@ -250,7 +265,13 @@ impl<'a> RelayAttachment<'a> {
     async fn run(mut self) -> Result<(), RelayEnd> {
         let shutdown = self.shared.shutdown.token();
         let mut route = self.local.shard.group.route();
-        let mut deposed = pin!(async move { drop(route.wait_for(|now| !now.serving).await) });
+        // For a follower, this ends only when the replica does.
+        let leads = self.local.target.follows.is_none();
+        let deposed = async move { drop(route.wait_for(|now| leads && !now.serving).await) };
+        let mut deposed = pin!(deposed);
+        if self.local.offers_leases() {
+            send(self.relay, FromLeader::Lease(LeaseNotice::Offer));
+        }
         loop {
             while let Ok(answered) = self.answers.try_recv() {
                 self.answer(answered).await?;
@@ -332,7 +353,15 @@ impl<'a> RelayAttachment<'a> {
             }
             let Some(message) = next(self.relay)? else { return Ok(false) };
             match message {
-                FromCaller::Hello(_) => return Err(RelayEnd::closed("a second hello")),
+                FromCaller::Hello(_) | FromCaller::Follow(_) => {
+                    return Err(RelayEnd::closed("a second hello"));
+                }
+                FromCaller::Mutation { .. } | FromCaller::AskCredit(_)
+                    if self.local.target.follows.is_some() =>
+                {
+                    return Err(RelayEnd::closed("a follower only answers reads"));
+                }
+                FromCaller::LocalRead(request) => self.local_read(request)?,
                 FromCaller::Mutation { header, command } => self.mutate(header, command).await?,
                 FromCaller::Query { id, query } => self.query(id, query)?,
                 FromCaller::AskCredit(wanted) => {
@@ -433,10 +462,7 @@ impl<'a> RelayAttachment<'a> {
                 Query::BlockStatus { offset, len, extents_max: extents_max.min(most) }
             }
         };
-        let Ok(permit) = Arc::clone(&self.query_permits).try_acquire_owned() else {
-            let (what, limit) = ("unanswered queries of a session", QUERIES_MAX);
-            return Err(RelayEnd::closed(CallRefusal::TooMany { what, limit }));
-        };
+        let permit = self.query_permit()?;
         let task = QueryTask {
             id,
             query,
@@ -453,6 +479,12 @@ impl<'a> RelayAttachment<'a> {
         };
         self.shared.shutdown.spawn(task.run());
         Ok(())
+    }
+
+    fn query_permit(&self) -> Result<OwnedSemaphorePermit, RelayEnd> {
+        let (what, limit) = ("unanswered queries of a session", QUERIES_MAX);
+        let permit = Arc::clone(&self.query_permits).try_acquire_owned();
+        permit.map_err(|_| RelayEnd::closed(CallRefusal::TooMany { what, limit }))
     }
 
     fn read_small(&mut self, id: QueryId, offset: u64, len: u64, holes: bool) -> bool {
@@ -518,6 +550,10 @@ impl<'a> RelayAttachment<'a> {
                 send(self.relay, FromLeader::Granted(grant));
                 return Ok(());
             }
+            AttachmentEvent::Lease(notice) => {
+                send(self.relay, FromLeader::Lease(notice));
+                return Ok(());
+            }
             AttachmentEvent::Revoked => {
                 send(self.relay, FromLeader::Revoked);
                 return Ok(());
@@ -533,6 +569,9 @@ impl<'a> RelayAttachment<'a> {
             AttachmentEvent::Query { .. } | AttachmentEvent::Piece { .. } => return Ok(()),
         };
         self.unanswered -= 1;
+        if self.position.is_some() {
+            self.send_position();
+        }
         send(self.relay, message);
         drop(reply);
         Ok(())

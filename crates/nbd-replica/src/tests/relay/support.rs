@@ -175,7 +175,8 @@ impl Leader {
     pub(super) async fn read(&self, offset: u64, len: u64) -> Vec<u8> {
         let query = Query::Read { offset, len, holes: false };
         let (shard, volume) = (self.hosted.clone(), self.volume);
-        let target = ReadTarget { id: volume, branch: Some(volume), is_exclusive: false };
+        let target =
+            ReadTarget { id: volume, branch: Some(volume), is_exclusive: false, follows: None };
         let local_query = LocalQuery { shard, target, query, trace: None };
         match local_query.answer().await.unwrap() {
             QueryData::Bytes(data) => data.bytes.into(),
