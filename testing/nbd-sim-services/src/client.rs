@@ -111,6 +111,20 @@ impl Client {
         Self { number, shard: number % records.scenario.shards, only_writes: false, records }
     }
 
+    /// A client of one further volume, which the history numbers after those of the shards.
+    pub(crate) fn of_further_volume(records: Arc<Records>) -> Self {
+        let (number, shard) = (records.scenario.clients, records.scenario.shards);
+        Self { number, shard, only_writes: false, records }
+    }
+
+    pub(crate) async fn random_read(
+        &self,
+        connection: &Connection,
+        rng: &mut StdRng,
+    ) -> Result<(), Error> {
+        self.read(connection, self.draw_sectors(rng)).await
+    }
+
     /// Whether the client gives up after 2 s, and continues through another server.
     fn gives_up(&self) -> bool {
         let scenario = &self.records.scenario;
@@ -195,7 +209,11 @@ impl Client {
         Ok(())
     }
 
-    async fn random_request(&self, connection: &Connection, rng: &mut StdRng) -> Result<(), Error> {
+    pub(crate) async fn random_request(
+        &self,
+        connection: &Connection,
+        rng: &mut StdRng,
+    ) -> Result<(), Error> {
         let sectors = self.draw_sectors(rng);
         if self.records.writes_ended.is_cancelled() {
             return self.read(connection, sectors).await;

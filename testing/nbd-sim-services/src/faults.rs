@@ -95,6 +95,10 @@ pub(crate) enum Fault {
     SecondInstance,
     /// The load balancer of both ends of a migration is cut off for longer than the writer timeout.
     CutOffHosts,
+    /// A single writer reads from its follower, while logs hang. Then it is fenced.
+    LocalReads,
+    /// A single writer reads on the machine of a follower that needs a resync.
+    ReadsInResync,
     /// A node gets eight empty disks in a row.
     ManyNewDisks,
     /// One replica loses a chunk.
@@ -229,6 +233,8 @@ impl Fault {
                 Self::LimitedVolume,
                 Self::SecondInstance,
                 Self::CutOffHosts,
+                Self::LocalReads,
+                Self::ReadsInResync,
                 Self::ManyNewDisks,
                 Self::LostChunk,
                 Self::SmallerLog,
@@ -382,6 +388,8 @@ impl World {
             Fault::LimitedVolume => self.exceed_limit(machine)?,
             Fault::SecondInstance => self.start_second_instance(machine)?,
             Fault::CutOffHosts => self.cut_off_migration(machine)?,
+            Fault::LocalReads => self.disturb_local_reads()?,
+            Fault::ReadsInResync => self.read_during_resync()?,
             Fault::ManyNewDisks => self.replace_disk_repeatedly(machine)?,
             Fault::LostChunk => self.lose_chunk(machine)?,
             Fault::SmallerLog => self.shrink_log(machine)?,

@@ -9,6 +9,7 @@
 //! - `disks`: replaced and full disks, lost chunks and smaller logs.
 //! - `exits`: nodes that must end by themselves.
 //! - `limits`: requests that wait for the limit of their volume.
+//! - `local_reads`: a single writer whose follower lags, is ahead, or needs a resync.
 //! - `lost_writes`: old copies and discarded logs in a shard without a spare voter.
 //! - `moves`: wrong orders, outages and removed founders in a grown cluster.
 //! - `space`: small disks that clients fill.
@@ -21,6 +22,7 @@ mod cuts;
 mod disks;
 mod exits;
 mod limits;
+mod local_reads;
 mod lost_writes;
 mod moves;
 mod space;

@@ -36,6 +36,7 @@ mod releases;
 mod residents;
 mod scenario;
 mod service;
+mod single_writer;
 mod snapshots;
 mod volumes;
 mod watchdog;

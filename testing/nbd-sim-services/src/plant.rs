@@ -27,6 +27,7 @@ impl Plant {
                 Fault::OF_WRITER_QUEUE,
                 Fault::OF_WAITING_CONNECTIONS,
                 Fault::OF_GROUPS,
+                Fault::OF_LOCAL_READS,
             ];
             all.chain(lists.into_iter().flatten().map(|&(name, of)| (name, Self::Earlier(of))))
         };

@@ -262,6 +262,9 @@ impl Scenario {
                 &["--log-retention-bytes=0", "--checkpoint-log-bytes=1MiB"]
             }
             [Fault::LateLeader] => &["--read-mode=lease"],
+            [Fault::ReadsInResync] => {
+                &["--log-retention-bytes=0", "--resync-bytes-per-second=4MiB"]
+            }
             [Fault::MissedSplit] => &["--log-retention-bytes=0"],
             [Fault::ReusedSpace] => &["--log-bytes-max=16MiB"],
             [Fault::SharedDisk] => &["--log-bytes-max=48MiB", "--checkpoint-log-bytes=24MiB"],
@@ -294,9 +297,10 @@ impl Scenario {
     }
 
     /// Whether the usual clients cannot take part. The incident loses acknowledged writes, cuts off
-    /// their load balancer, or needs a split as the next entry of a log.
+    /// their load balancer, or must control the next entries of a log.
     pub(crate) fn is_quiet(&self) -> bool {
         matches!(self.faults[..], [Fault::ForkedHistory | Fault::DiscardedLog | Fault::CutOffHosts])
+            || matches!(self.faults[..], [Fault::LocalReads | Fault::ReadsInResync])
             || self.splits && self.profile == Profile::Incident
     }
 

@@ -139,7 +139,10 @@ impl Services {
         let damage = [Fault::BitFlip, Fault::BadSector, Fault::DamagedRange];
         let damages_slots = damage.iter().any(|fault| records.scenario.faults.contains(fault));
         let direct_write_bytes = if damages_slots { "0" } else { "64KiB" }.parse()?;
-        let tuning = Tuning { direct_write_bytes, ..tuning };
+        let mut tuning = Tuning { direct_write_bytes, ..tuning };
+        if records.scenario.faults == [Fault::ReadsInResync] {
+            tuning.backlog_bytes_max = "0".parse()?;
+        }
         let config = match self.node_config(&records.scenario, machine, &disk, tuning).await {
             Ok(config) => config,
             Err(error) => return excuse_start(&records, machine, error),

@@ -34,7 +34,7 @@ use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
 use crate::{
     bursts, convergence, groups, host, migrations, naming, operator, releases, residents,
-    snapshots, volumes, watchdog,
+    single_writer, snapshots, volumes, watchdog,
 };
 
 /// The usual length of a step: the resolution of tokio's timers.
@@ -314,6 +314,7 @@ impl World {
         }
         if self.scenario.profile == Profile::Migration {
             programs.push(self.program(migrations::run));
+            programs.push(self.program(single_writer::run));
         }
         if self.scenario.has_single_fault() {
             self.records.unavailable_shards.lock().clear();

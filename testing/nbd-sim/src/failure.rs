@@ -81,6 +81,10 @@ pub enum FailureKind {
     /// A leader whose clock stops would hide the holder's writes from this session.
     #[error("the waiting session {0} reads under the lease in the read mode `exclusive`")]
     WaitingReadLeased(nbd_model::SessionId),
+    #[error("the session {0} has ended, and still has a read lease")]
+    LeaseOutlivesSession(nbd_model::SessionId),
+    #[error("node {0} has answered a read during its resync")]
+    ReadInResync(usize),
     #[error("node {node} keeps chunks of volume {volume}, which was deleted")]
     ChunksKept { node: usize, volume: VolumeId },
     #[error("node {node} has the snapshots {found:?}, not {expected:?}")]

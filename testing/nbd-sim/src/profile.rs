@@ -250,6 +250,8 @@ pub struct Profile {
     /// All reads may use the lease. Otherwise only exclusive sessions do, as in the service's read
     /// mode `exclusive`.
     pub shares_lease: bool,
+    /// Front ends read from the follower on their machine. Each load balancer is beside a node.
+    pub local_reads: bool,
     /// The clock of a paused leader stops, as in a virtual machine.
     pub stops_clocks: bool,
     /// How clocks differ in rate.
@@ -307,6 +309,11 @@ impl Profile {
             profile.split_reads(&mut rng);
         }
         profile.maybe_add_situation(&mut rng);
+        if seed % 8 == 6 {
+            profile.local_reads = true;
+            // A single writer does not follow its volume to a successor.
+            profile.single_writers = !profile.faults.contains_key(&FaultKind::Recreate);
+        }
         if seed % 4 == 2 {
             profile.backlog_bytes = 2 * profile.segment_bytes;
         }
@@ -353,6 +360,7 @@ impl Profile {
             piece_sectors: PIECE_SECTORS,
             read_modes: vec![if rng.chance(200_000) { ReadMode::Quorum } else { ReadMode::Lease }],
             shares_lease: true,
+            local_reads: false,
             stops_clocks: false,
             drift: if rng.chance(700_000) { Drift::Any } else { Drift::None },
             log_cache_bytes: if rng.chance(500_000) { 0 } else { 1 << 20 },
@@ -387,7 +395,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 38] = [
+    pub const NAMES: [&'static str; 39] = [
         "calm",
         "elections",
         "cut",
@@ -426,6 +434,7 @@ impl Profile {
         "megabytes",
         "backlogs",
         "groups",
+        "followers",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -469,6 +478,7 @@ impl Profile {
     /// | `direct` | large and small writes while nodes lose power, and followers lag |
     /// | `megabytes` | like `direct`, with writes of up to 1 MiB |
     /// | `backlogs` | absent and new replicas replay backlogs, while leaders change and disks fill |
+    /// | `followers` | single writers read from followers that lag or resync, and are replaced |
     /// | `groups` | cuts across shards, whose calls arrive late, twice or never |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
@@ -610,6 +620,7 @@ impl Profile {
             }
             _ => profile.add_situation(name, &mut rng).then_some(&[])?,
         };
+        profile.local_reads |= (profile.single_writers || profile.migrates) && seed % 4 >= 2;
         profile.faults.extend(faults.iter().copied());
         profile.maybe_add_snapshots(seed);
         Some(profile)

@@ -63,6 +63,7 @@ pub fn planted_faults() -> impl Iterator<Item = (&'static str, Fault)> {
         Fault::OF_PACING,
         Fault::OF_WRITER_QUEUE,
         Fault::OF_GROUPS,
+        Fault::OF_LOCAL_READS,
     ];
     // Only the services hold volumes.
     lists.into_iter().flatten().copied().filter(|(_, fault)| *fault != Fault::HoldStays)

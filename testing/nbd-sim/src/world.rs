@@ -14,6 +14,7 @@
 //! - `joining`: makes a node with a new disk a voter again.
 //! - `front`: sessions and leader discovery. `clients`: the workload.
 //! - `writers`: clients that compete for a volume. `guests`: clients of snapshots and clones.
+//! - `local_reads`: read leases, and reads from the follower on a front end's machine.
 //! - `hosts`: clients between which a virtual machine migrates.
 //! - `snapshots`, `branches`: take, clone and restore snapshots. `levels`: raises the format level.
 //! - `cuts`: takes snapshots of several volumes at one instant.
@@ -40,6 +41,7 @@ mod joining;
 mod leaks;
 mod levels;
 mod links;
+mod local_reads;
 mod log;
 mod naming;
 mod nemesis;
@@ -57,7 +59,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nbd_consensus::{OutMessage, Role, Timestamp};
 use nbd_model::{
-    Epoch, LogIndex, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId,
+    Epoch, LogIndex, Outcome, Owner, ReadLease, Rejection, ReplicaId, SessionId, ShardId, VolumeId,
 };
 use nbd_planted::Fault;
 use nbd_session::{Query, QueryId};
@@ -123,6 +125,8 @@ enum ReplyTo {
     Mutation { of: MutationKey, _reservation: Option<SpaceReservation> },
     /// A read waiting for its barrier.
     Barrier(ReadJob),
+    /// A request for a read lease that waits for its barrier.
+    Lease(ConnectionId, QueryId),
     /// A command that belongs to no attachment. One that may take a snapshot holds a reference to
     /// `HostedReplica::snapshots_in_flight` until the answer.
     Run { connection: ConnectionId, _snapshot: Option<Arc<()>> },
@@ -143,6 +147,9 @@ enum Message {
     NoSpace { seq: u64 },
     ReadPiece { id: QueryId, bytes: Option<Bytes> },
     CommandDone(Outcome),
+    AskLease(QueryId),
+    Lease(QueryId, Option<ReadLease>),
+    Position(LogIndex),
 }
 
 /// Why a node refuses a front end's request.
@@ -328,6 +335,7 @@ impl World {
             | ScheduledEvent::Save { node, .. }
             | ScheduledEvent::ReadBack { node, .. }
             | ScheduledEvent::Read { node, .. }
+            | ScheduledEvent::FollowerRead { node, .. }
             | ScheduledEvent::ReadDone { node, .. }
             | ScheduledEvent::Resync { node, .. }
             | ScheduledEvent::SourceRequest { node, .. }
@@ -336,6 +344,7 @@ impl World {
             ScheduledEvent::Arrive { connection, side } => self.network.host(*connection, *side),
             ScheduledEvent::Attach { client, .. }
             | ScheduledEvent::AttachTimeout { client, .. }
+            | ScheduledEvent::FollowerAnswer { client, .. }
             | ScheduledEvent::CheckAttachment { client, .. }
             | ScheduledEvent::ClientStep { client, .. } => {
                 Some(self.fronts[self.clients[*client].front].host)
@@ -384,6 +393,12 @@ impl World {
             ScheduledEvent::Read { node, incarnation, job } => self.on_read(node, incarnation, job),
             ScheduledEvent::ReadDone { node, incarnation, job, bytes } => {
                 self.on_read_done(node, incarnation, job, bytes);
+            }
+            ScheduledEvent::FollowerRead { node, client, read } => {
+                self.on_follower_read(node, client, read)
+            }
+            ScheduledEvent::FollowerAnswer { client, read, bytes } => {
+                self.on_follower_answer(client, read, bytes)
             }
             ScheduledEvent::Resync { node, incarnation, shard, step, progress } => {
                 self.on_resync(node, incarnation, (shard, step), *progress);
@@ -521,6 +536,10 @@ impl World {
             ReplyTo::Open(connection) => self.on_opened(node, connection, answer),
             ReplyTo::Mutation { of, .. } => self.on_mutated(node, of, answer),
             ReplyTo::Barrier(job) => self.on_barrier(node, job, answer),
+            ReplyTo::Lease(connection, id) if answer == ReplicaReply::Ready => {
+                self.grant_lease(node, connection, id, true)
+            }
+            ReplyTo::Lease(connection, _) => self.close_server_side(node, connection),
             ReplyTo::Run { connection, .. } => self.on_command_done(node, connection, answer),
             ReplyTo::Member { node } => self.on_member_answer(node, answer),
         }

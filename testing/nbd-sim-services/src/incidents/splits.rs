@@ -200,7 +200,7 @@ impl World {
         self.network.hold(other, one, held);
     }
 
-    fn attach_at(&mut self, server: usize, volume: &str) -> anyhow::Result<Connection> {
+    pub(super) fn attach_at(&mut self, server: usize, volume: &str) -> anyhow::Result<Connection> {
         let (volume, mut rng) = (volume.to_owned(), StdRng::from_rng(&mut self.fault_rng));
         self.perform(STEP_MAX, "a client must attach", async move {
             Ok(attach(server..=server, &volume, Duration::from_secs(60), &mut rng).await?.1)

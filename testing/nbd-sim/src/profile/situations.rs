@@ -32,6 +32,25 @@ impl Profile {
                 self.chunk_trims_ppm = 500_000;
                 &[FaultKind::Absence]
             }
+            "followers" => {
+                self.force_resyncs(rng, 100 * MILLISECOND);
+                (self.local_reads, self.single_writers) = (true, true);
+                (self.shards, self.volumes, self.clients) = (1, 1, rng.random_range(1..=3));
+                (self.operations, self.depth, self.think_max) = (1_500, 4, 6 * MILLISECOND);
+                (self.hot_sectors, self.reads_ppm) = (12, 800_000);
+                // A follower can then apply a write before the leader does.
+                (self.disk.stall_ppm, self.disk.stall_max) = (30_000, 100 * MILLISECOND);
+                self.split_reads(rng);
+                let other = [
+                    FaultKind::Transfer,
+                    FaultKind::CutLeader,
+                    FaultKind::Resize,
+                    FaultKind::Disconnect,
+                    FaultKind::Crash,
+                ];
+                self.faults.insert(other[rng.random_range(0..other.len())], 2 * SECOND);
+                &[FaultKind::Absence]
+            }
             "holes" => {
                 self.force_resyncs(rng, 200 * MILLISECOND);
                 (self.access, self.sectors) = (Access::Sparse, 128 * rng.random_range(4..=8));

@@ -77,7 +77,7 @@ impl Profile {
     #[must_use]
     pub const fn last_level(&self) -> FormatLevel {
         match self.snapshots {
-            _ if self.migrates || self.takes_groups => FormatLevel::HEALING,
+            _ if self.migrates || self.takes_groups || self.local_reads => FormatLevel::HEALING,
             Some(SnapshotProfile { renames: true, .. }) => FormatLevel::GROWTH,
             _ if self.has_direct_writes() => FormatLevel::DIRECT_WRITES,
             None => FormatLevel::FIRST,

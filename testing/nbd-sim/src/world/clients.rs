@@ -115,7 +115,10 @@ impl World {
 
     pub(super) fn schedule_reconnect(&mut self, client: usize) {
         let generation = self.clients[client].generation;
-        let wait = self.workload.rng.span(MILLISECOND, 100 * MILLISECOND);
+        // Each claim of a rival interrupts the leases of the writer.
+        let is_patient = self.profile.local_reads && self.phase == Phase::Busy;
+        let wait_max = if is_patient { 600 * MILLISECOND } else { 100 * MILLISECOND };
+        let wait = self.workload.rng.span(MILLISECOND, wait_max);
         self.schedule.after(wait, ScheduledEvent::ClientStep { client, generation });
     }
 
@@ -265,7 +268,7 @@ impl World {
         self.clients[client].outstanding.insert(operation, None);
         self.record(&TraceEvent::Request { client, operation: operation.0 });
         if now {
-            self.send_query(client, id, query);
+            self.route_read(client, id, offset..offset + len);
         }
     }
 

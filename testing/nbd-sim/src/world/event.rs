@@ -9,6 +9,7 @@ use nbd_model::{Epoch, ReplicaId, ShardId};
 use nbd_shard::{FetchPlan, InstallPlan};
 use nbd_store::EntryLocation;
 
+use super::local_reads::FollowerRead;
 use super::{ReadJob, nemesis, resync};
 use crate::network::{ConnectionId, Host, Side};
 use crate::profile::FaultKind;
@@ -74,6 +75,16 @@ pub(super) enum ScheduledEvent {
         node: usize,
         incarnation: u32,
         job: ReadJob,
+        bytes: Option<Bytes>,
+    },
+    FollowerRead {
+        node: usize,
+        client: usize,
+        read: FollowerRead,
+    },
+    FollowerAnswer {
+        client: usize,
+        read: FollowerRead,
         bytes: Option<Bytes>,
     },
     Resync {
@@ -151,6 +162,8 @@ pub(super) enum TraceEvent<'a> {
     ReadBack { node: usize, entries: usize },
     Read { node: usize, query: u64 },
     ReadDone { node: usize, query: u64 },
+    FollowerRead { node: usize, client: usize },
+    FollowerAnswer { client: usize },
     Resync { node: usize, step: u64 },
     SourceRequest { node: usize },
     Install { node: usize },
@@ -201,6 +214,8 @@ impl ScheduledEvent {
             }
             Self::Read { node, ref job, .. } => TraceEvent::Read { node, query: job.id.0 },
             Self::ReadDone { node, ref job, .. } => TraceEvent::ReadDone { node, query: job.id.0 },
+            Self::FollowerRead { node, client, .. } => TraceEvent::FollowerRead { node, client },
+            Self::FollowerAnswer { client, .. } => TraceEvent::FollowerAnswer { client },
             Self::Resync { node, step, .. } => TraceEvent::Resync { node, step },
             Self::SourceRequest { node, .. } => TraceEvent::SourceRequest { node },
             Self::Install { node, .. } => TraceEvent::Install { node },

@@ -8,7 +8,9 @@ use nbd_model::{
     encode_create_volume, encode_end_sessions,
 };
 use nbd_planted::{Fault, is_planted};
-use nbd_session::{AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId};
+use nbd_session::{
+    AttachmentState, ClientSession, LocalReads, MutationResult, PieceResult, Query, QueryId,
+};
 use rand::RngExt;
 
 use super::cuts::SentCall;
@@ -77,7 +79,9 @@ pub(super) enum TaskKind {
 #[derive(Debug)]
 pub(super) struct FrontSession {
     pub(super) session: ClientSession<OperationId>,
-    connection: Option<ConnectionId>,
+    pub(super) connection: Option<ConnectionId>,
+    /// Belongs to the last attachment.
+    pub(super) local: Option<LocalReads>,
     /// The session has been attached at least once.
     pub(super) opened: bool,
     /// When the last message from the attachment arrived.
@@ -133,6 +137,7 @@ impl World {
         let link = FrontSession {
             session,
             connection: None,
+            local: None,
             opened: false,
             last_received,
             partial_reads: BTreeMap::new(),
@@ -222,6 +227,7 @@ impl World {
         if !self.is_current(client, generation) {
             return;
         }
+        self.check_follower(client);
         let now = self.schedule.now();
         let Some(link) = &mut self.clients[client].link else { return };
         let silent = now.0 - link.last_received.0 > SILENCE_MAX && !link.session.is_idle();
@@ -275,6 +281,7 @@ impl World {
     fn on_attached(&mut self, client: usize, epoch: Epoch) {
         let Some(link) = &mut self.clients[client].link else { return };
         let Some(resend) = link.session.attached(epoch) else { return };
+        link.local = self.profile.local_reads.then(|| LocalReads::new(&link.session));
         let first = !std::mem::replace(&mut link.opened, true);
         let (resent, continued) = (resend.mutations.len() as u64, resend.continued as u64);
         *self.counts.entry("mutations sent again").or_default() += resent;
@@ -337,6 +344,7 @@ impl World {
     }
 
     fn on_session_answer(&mut self, client: usize, epoch: Epoch, message: Message) {
+        self.note_for_local_reads(client, &message);
         let Some(link) = &mut self.clients[client].link else { return };
         match message {
             Message::MutationDone { seq, outcome } => {
@@ -371,7 +379,7 @@ impl World {
         }
     }
 
-    fn on_piece(&mut self, client: usize, epoch: Epoch, id: QueryId, bytes: &Bytes) {
+    pub(super) fn on_piece(&mut self, client: usize, epoch: Epoch, id: QueryId, bytes: &Bytes) {
         let Some(link) = &mut self.clients[client].link else { return };
         let len = bytes.len() as u64;
         let (at, operation, is_last) = match link.session.read_piece(epoch, id, len) {
@@ -395,6 +403,9 @@ impl World {
 
     /// Sends a mutation to the leader, if the client has a connection.
     pub(super) fn send_mutation(&mut self, client: usize, seq: u64, command: Bytes) {
+        if let Some(local) = self.local_reads(client) {
+            local.submitted(&command);
+        }
         let link = self.clients[client].link.as_ref();
         if let Some(connection) = link.and_then(|link| link.connection) {
             let message = Message::Mutation { seq, command };

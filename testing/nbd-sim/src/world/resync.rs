@@ -34,7 +34,7 @@ const REQUEST_TIMEOUT: Nanos = 500 * MILLISECOND;
 /// A resync in progress.
 #[derive(Debug)]
 pub(super) struct Resync {
-    offer: SnapshotOffer,
+    pub(super) offer: SnapshotOffer,
     source: usize,
     plan: resync::Resync,
     began: SimTime,

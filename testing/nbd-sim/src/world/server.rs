@@ -23,10 +23,10 @@ use crate::network::{ConnectionId, Packet, Side};
 /// A session's connection to this node.
 #[derive(Debug)]
 pub(super) struct Attachment {
-    shard: ShardId,
+    pub(super) shard: ShardId,
     volume: VolumeId,
-    session: SessionId,
-    epoch: Epoch,
+    pub(super) session: SessionId,
+    pub(super) epoch: Epoch,
     /// The command that opens the session has been applied.
     open: bool,
 }
@@ -52,6 +52,7 @@ impl World {
             }
             Message::Mutation { seq, command } => self.on_mutation(n, connection, seq, command),
             Message::Query { id, query } => self.on_query(n, connection, id, query),
+            Message::AskLease(id) => self.grant_lease(n, connection, id, false),
             Message::Run { shard, command } => {
                 let group = self.nodes[n].group(shard).filter(|_| needs_own_entry(&command));
                 let _snapshot = group.map(|group| Arc::clone(&group.snapshots_in_flight));
@@ -189,6 +190,7 @@ impl World {
         }
         match answer {
             ReplicaReply::Outcome(outcome) => {
+                self.send_position(n, shard, connection);
                 let message = Message::MutationDone { seq, outcome };
                 self.send_packet(connection, Side::Client, Packet::Data(message));
             }

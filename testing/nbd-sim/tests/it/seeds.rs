@@ -65,6 +65,20 @@ fn a_run_uses_snapshots_and_clones() {
 }
 
 #[test]
+fn runs_read_from_followers() {
+    let mut missing =
+        vec!["under a lease", "behind a barrier", "of snapshots", "passed to the leader"];
+    let has_all = (1..=40).any(|seed| {
+        let profile = Profile::named("followers", seed).expect("the profile exists");
+        let report = run(seed, profile, None, false);
+        assert_eq!(report.failure, None, "seed {seed}");
+        missing.retain(|how| !report.counts.contains_key(format!("local reads {how}").as_str()));
+        missing.is_empty()
+    });
+    assert!(has_all, "no local reads {missing:?}");
+}
+
+#[test]
 fn a_run_migrates_a_virtual_machine() {
     let report = run(1, Profile::named("hosts", 1).expect("the profile exists"), None, false);
     assert_eq!(report.failure, None);
@@ -181,8 +195,8 @@ mod long {
         fn new_seeds_pass() {
             let first = nbd_testkit::first_new_seed();
             all_clean(first..first + NEW_SEEDS, Profile::draw, "");
-            // No random profile has a queue of writers, or takes groups.
-            for name in ["hosts", "groups"] {
+            // No random profile has a queue of writers, takes groups, or reads in many resyncs.
+            for name in ["hosts", "groups", "followers"] {
                 let draw = |seed| Profile::named(name, seed).expect("the profile exists");
                 all_clean(first..first + SEEDS_OF_PROFILE, draw, &format!(" --profile {name}"));
             }

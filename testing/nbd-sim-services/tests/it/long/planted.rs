@@ -43,9 +43,11 @@ cases! {
     exit_without_turn: ("incident", "two-isolated-nodes"), 1, "exited together";
     failover_waits_for_resolver: ("outage", "lost-resolver"), 8, "has a healthy majority";
     family_split: ("incident", "repeated-write"), 1, "separated from its family";
+    fenced_reads_on: ("incident", "local-reads"), 1, "still reads";
     few_blocks_repaired: ("damage", "damaged-range"), 10, "input/output error";
     first_address_only: ("outage", "lost-resolver"), 6, "the work did not end";
     flush_takes_over: ("migration", "reset"), 1, "without a cause";
+    follower_behind: ("incident", "local-reads"), 1, "not linearizable";
     format_early: ("upgrade", "downgrade"), 1, "locked out before";
     founders_form_again: ("incident", "removed-founders"), 1, "formed shard 0 again";
     held_volume_deleted: ("incident", "second-instance"), 1, "was deleted";
@@ -68,6 +70,7 @@ cases! {
     pending_visible: ("groups", "reset"), 1, "attached the pending snapshot";
     raise_unprepared: ("upgrade", "downgrade"), 4, "not locked out";
     read_after_split: ("incident", "late-leader"), 1, "has read a moved volume";
+    read_beside_write: ("incident", "local-reads"), 1, "not linearizable";
     readiness_needs_all_shards: ("incident", "new-balancer"), 1, "must pass /readyz";
     recovered_overlap: ("incident", "lost-split"), 1, "serves a moved volume";
     recovery_by_old_map: ("life", "old-survivor"), 1, "has rolled back";
@@ -79,6 +82,7 @@ cases! {
     replaced_node_counted: ("life", "two-deaths"), 1, "must heal";
     resync_frees_last: ("incident", "reused-space"), 1, "must catch up";
     resync_past_split: ("incident", "missed-split"), 1, "may pass the split";
+    resync_serves: ("incident", "reads-in-resync"), 1, "during its resync";
     sessions_survive_loss: ("incident", "discarded-log"), 1, "on older data";
     shards_share_memory: ("outage", "lost-majority"), 3, "has a healthy majority";
     short_accept_queue: ("incident", "crowd"), 1, "must be attached";
@@ -146,6 +150,7 @@ fn every_planted_fault_has_a_case() {
             .iter()
             .chain(Fault::OF_SPLITS)
             .chain(Fault::OF_HEALING)
+            .chain(Fault::OF_LOCAL_READS)
             .chain(Fault::OF_WAITING_CONNECTIONS)
             .map(|(name, _)| *name),
     );
