@@ -104,3 +104,20 @@ impl Standing {
         self.conflicts.read().keys().map(ToString::to_string).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_superseded_or_conflicting_replica_serves_no_reads() {
+        let (standing, [own, id]) =
+            (Standing::default(), [1, 2].map(|n| ReplicaId::new(n).unwrap()));
+        standing.set_readable(Some(own));
+        assert!(standing.serves_follower_reads());
+        standing.set_conflict(&"n2".parse().unwrap(), Some(Conflict { id, votes: true }));
+        assert!(!standing.serves_follower_reads());
+        standing.supersede(own, Supersession::LostSplit);
+        assert!(!standing.has_conflicts() && !standing.serves_follower_reads());
+    }
+}

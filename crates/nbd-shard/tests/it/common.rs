@@ -58,7 +58,7 @@ pub(crate) struct Cluster {
     network: VecDeque<(usize, OutMessage)>,
     /// Isolated replicas, which neither send nor receive messages.
     pub(crate) cut: BTreeSet<usize>,
-    now: u64,
+    pub(crate) now: u64,
     /// Log reads for followers that lagged.
     pub(crate) fetches: usize,
     /// Replicas whose disks hang.

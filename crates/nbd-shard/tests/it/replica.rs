@@ -6,6 +6,7 @@ mod damaged_entry;
 mod disk;
 mod log_results;
 mod outdated;
+mod read_leases;
 mod splits;
 
 use std::ops::RangeInclusive;

@@ -27,6 +27,7 @@ mod full_disk;
 mod identity;
 mod isolation;
 mod leader_metrics;
+mod local_reads;
 mod majority;
 pub(crate) mod members;
 mod relocation;

@@ -56,6 +56,16 @@ fn no_vote_during_a_lease_even_after_a_broken_connection() {
 }
 
 #[test]
+fn a_former_leader_gives_no_vote_while_a_front_end_shares_its_lease() {
+    let (mut group, end) = (replica(|_| ()), Timestamp(100));
+    group.share_lease(end);
+    assert!(group.step(NOW, Input::Campaign).is_empty());
+    assert_eq!(votes(&mut group), 0);
+    group.step(end, Input::Tick);
+    assert_eq!(votes(&mut group), 2);
+}
+
+#[test]
 fn a_vote_that_the_leader_asked_for_is_granted_at_once() {
     let mut group = replica(|_| ());
     deliver(&mut group, &message(MessageType::MsgHeartbeat, 2, 1));

@@ -18,7 +18,7 @@ pub(crate) fn copies(file: &Path, offset: u64) -> Vec<u64> {
 
 /// Flips one byte in each of these blocks in a node's data file. A checkpoint and a restart first
 /// ensure that reads use the data file.
-fn damage(cluster: &mut Cluster, at: usize, offsets: &[u64]) {
+pub(super) fn damage(cluster: &mut Cluster, at: usize, offsets: &[u64]) {
     let file = cluster.at(at).data_directory().join("data");
     wait_until("the data to be flushed", || !copies(&file, 0).is_empty());
     // After the restart, neither the log nor its cache serves these blocks.
