@@ -19,6 +19,12 @@ use tokio::net::TcpStream;
 use crate::limits::{RECEIVE_BYTES_MAX, RECEIVE_BYTES_MIN, SEND_BYTES_MAX};
 use crate::{Reason, Refusal};
 
+/// The content of a full record.
+const RECORD_BYTES: usize = 16 << 10;
+
+/// The header, the content type and the tag of a record in TLS 1.3.
+const RECORD_OVERHEAD_BYTES: usize = 22;
+
 thread_local! {
     static ENCRYPTED: RefCell<Box<[u8]>> = RefCell::new(vec![0; RECEIVE_BYTES_MAX].into());
 }
@@ -130,7 +136,9 @@ impl Records {
     }
 
     fn receive(&mut self, tcp: &TcpStream, sink: &mut Sink<'_>) -> io::Result<()> {
-        let wanted = sink.room.clamp(RECEIVE_BYTES_MIN, RECEIVE_BYTES_MAX);
+        // Without the overhead, the last record would need a system call of its own.
+        let overhead = (sink.room / RECORD_BYTES + 2) * RECORD_OVERHEAD_BYTES;
+        let wanted = sink.room.saturating_add(overhead).clamp(RECEIVE_BYTES_MIN, RECEIVE_BYTES_MAX);
         ENCRYPTED.with_borrow_mut(|buffer| {
             let count = read_once(tcp, wanted, || tcp.try_read(&mut buffer[..wanted]))?;
             if count == 0 {

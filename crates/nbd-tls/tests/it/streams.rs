@@ -95,6 +95,23 @@ async fn small_slices_share_one_record() {
 }
 
 #[tokio::test]
+async fn the_largest_mutation_and_its_headers_take_four_writes() {
+    let (mut writer, _reader) = secured().await;
+    assert!(4 * writer.write(&pattern()).await.unwrap() >= (1 << 20) + 4096);
+}
+
+#[tokio::test]
+async fn a_message_of_a_known_length_takes_one_read() {
+    let (mut writer, reader) = secured().await;
+    let message = [1; 20_000];
+    writer.write_all(&message).await.unwrap();
+    writer.flush().await.unwrap();
+    let mut on_wire = vec![0; message.len() + 2 * 22];
+    while reader.tcp().peek(&mut on_wire).await.unwrap() < on_wire.len() {}
+    assert_eq!(reader.receive(&mut BytesMut::new(), message.len()).unwrap(), message.len());
+}
+
+#[tokio::test]
 async fn only_a_short_read_ends_the_readiness_and_the_end_is_still_seen() {
     for (near, mut far) in both_kinds().await {
         let mut input = BytesMut::new();
