@@ -69,6 +69,10 @@ fn a_majority_is_enough_and_a_minority_is_not() {
     cluster.run(30);
     assert_eq!(cluster.leader(), None);
     assert!(!cluster.outcomes.contains_key(&ticket));
+    // With one follower back, only the replica that has the proposal can win.
+    cluster.cut.clear();
+    cluster.isolate(2);
+    cluster.run(30);
     cluster.check_end();
     assert_eq!(cluster.outcomes[&ticket], ProposalOutcome::Applied);
 }
