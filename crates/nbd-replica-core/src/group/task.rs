@@ -27,6 +27,7 @@ use bytes::Bytes;
 use nbd_consensus::{Role, SnapshotOffer, Timestamp, sender_of};
 use nbd_front::finder::send_changed;
 use nbd_front::{BoxFuture, LeaderAddress, Route};
+use nbd_model::limits::CHUNK_BYTES;
 use nbd_model::{Formation, NodeName, ReplicaId, ReplicaInfo, ShardId, Term};
 use nbd_rpc::RecentWarnings;
 use nbd_service::trace::{Span, Tracer};
@@ -41,7 +42,7 @@ use super::handle::{ControlEvent, GroupHandle, GroupMailbox, GroupRequest, Group
 use crate::disk::failure::Failure;
 use crate::disk::log_thread::{LogHandle, LogJob};
 use crate::disk::space::NodeSpace;
-use crate::disk::space::keeper::{SpaceKeeper, is_full};
+use crate::disk::space::keeper::SpaceKeeper;
 use crate::group::clock;
 use crate::group::disk_reads::DiskReadWatch;
 use crate::group::fetch::LogFetcher;
@@ -297,7 +298,8 @@ impl GroupTask {
             ControlEvent::Message(bytes) => self.step(ReplicaEvent::Message(bytes)),
             ControlEvent::Traces(notes) => self.trace.on_notes(notes),
             ControlEvent::Space { from, report } => {
-                self.parts.replica.set_disk_full(from, is_full(&report));
+                let slots = report.file_slots.saturating_add(report.disk_slots);
+                self.parts.replica.set_free_bytes(from, slots.saturating_mul(CHUNK_BYTES));
                 self.space.on_report(from, *report, &self.handle)
             }
             ControlEvent::SpaceRecounted(recount) => self.space.on_recount(*recount),

@@ -9,7 +9,7 @@
 //! Raft sees one long log. The leader's heartbeats name the oldest needed entry, and the followers
 //! keep it too. Any of them can thus serve an absent member after an election.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nbd_consensus::{PeerStatus, RaftStatus, Timestamp};
@@ -38,8 +38,10 @@ pub(super) struct BacklogState {
     data_bytes: u64,
     /// Until this time, a silent member may only have paused its replay.
     replay_expires: Timestamp,
-    /// Members whose disks are full. A resync frees space first, and a replay does not.
-    full: BTreeSet<ReplicaId>,
+    /// The smallest and the largest `data_bytes` since all members had the last checkpoint.
+    data_range: (u64, u64),
+    /// The bytes that each member has last reported as free for new data.
+    free_bytes: BTreeMap<ReplicaId, u64>,
 }
 
 impl BacklogState {
@@ -53,7 +55,8 @@ impl BacklogState {
             saving: None,
             data_bytes: u64::MAX,
             replay_expires: Timestamp::default(),
-            full: BTreeSet::new(),
+            data_range: (u64::MAX, 0),
+            free_bytes: BTreeMap::new(),
         }
     }
 
@@ -101,7 +104,21 @@ impl BacklogState {
             // Even a copy of all data is smaller than the missed writes.
             self.floor = self.floor.max(matched.next());
         }
-        (!peer.snapshot && !self.full.contains(&peer.replica)).then_some(matched)
+        // A resync can free space first. A replay needs it even for data that was deleted later.
+        let growth = self.data_range.1.saturating_sub(self.data_range.0);
+        let fits = self.free_bytes.get(&peer.replica).is_none_or(|free| *free > growth);
+        (fits && !peer.snapshot).then_some(matched)
+    }
+
+    /// Records the size of the shard at the checkpoint of the entries up to `applied`.
+    pub(super) fn checkpointed(&mut self, applied: LogIndex, data_bytes: u64) {
+        let (least, most) = self.data_range;
+        self.data_bytes = data_bytes;
+        self.data_range = if self.needed_above.is_some_and(|needed| needed < applied) {
+            (least.min(data_bytes), most.max(data_bytes))
+        } else {
+            (data_bytes, data_bytes)
+        };
     }
 }
 
@@ -113,10 +130,10 @@ impl<R> ShardReplica<R> {
         &self.backlog.files
     }
 
-    /// Records whether the disk of another member is full.
-    pub fn set_disk_full(&mut self, peer: ReplicaId, is_full: bool) {
-        let full = &mut self.backlog.full;
-        _ = if is_full { full.insert(peer) } else { full.remove(&peer) };
+    /// Records how much space another member has for new data.
+    pub fn set_free_bytes(&mut self, peer: ReplicaId, bytes: u64) {
+        // The margin is for the entries that no checkpoint has measured yet.
+        self.backlog.free_bytes.insert(peer, bytes.saturating_sub(self.retention_bytes));
     }
 
     /// Handles a tick. The log can turn over between two updates of the retention.
@@ -131,7 +148,6 @@ impl<R> ShardReplica<R> {
         if let Some(first) = self.backlog.saving.take().filter(|_| !is_ok) {
             self.backlog.floor = self.backlog.floor.max(first);
         }
-        self.backlog.data_bytes = self.writer.reader().checkpointed_bytes();
         self.update_retention(now, actions);
         self.save_old_entries(actions);
     }
@@ -152,6 +168,7 @@ impl<R> ShardReplica<R> {
 
     fn oldest_need(&mut self, now: Timestamp) -> Option<LogIndex> {
         let (status, backlog) = (self.status(), &mut self.backlog);
+        backlog.free_bytes.retain(|peer, _| status.membership.contains(*peer));
         let followers = status.peers.iter().filter_map(|peer| backlog.need_of(now, peer));
         // This leader may be the next member that is away.
         let needs: Vec<_> = followers.chain([status.applied]).collect();

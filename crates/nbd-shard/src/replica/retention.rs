@@ -71,6 +71,8 @@ impl<R> ShardReplica<R> {
         let Checkpointed { applied, term, first_kept, blocks_log } = checkpoint;
         self.checkpointed = self.checkpointed.max(applied);
         self.first_kept = Some(first_kept);
+        self.update_need(now);
+        self.backlog.checkpointed(applied, self.writer.reader().checkpointed_bytes());
         if blocks_log && self.relocation == RelocationState::Idle {
             self.relocation = RelocationState::Wanted;
         }

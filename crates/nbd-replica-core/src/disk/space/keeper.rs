@@ -113,11 +113,6 @@ struct PendingRecount {
     answered: Vec<ReplicaId>,
 }
 
-/// Whether the sender of the report has no space for new chunks.
-pub(crate) const fn is_full(report: &SpaceReport) -> bool {
-    report.file_slots.saturating_add(report.disk_slots) < SPARE_SLOTS
-}
-
 impl SpaceKeeper {
     pub(crate) fn new(
         reader: ShardReader,
@@ -232,7 +227,7 @@ impl SpaceKeeper {
         let SpaceReport { question, answered, .. } = report;
         self.ledger.on_report(from, report);
         self.on_share(from, &report);
-        if is_full(&report) {
+        if report.file_slots.saturating_add(report.disk_slots) < SPARE_SLOTS {
             // Slower writes and paused flattens cannot help a resync that waits for space.
             group.write_throttle().forget(from);
         }

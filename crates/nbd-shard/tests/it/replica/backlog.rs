@@ -20,6 +20,8 @@ struct Shard {
     cluster: Cluster,
     volume: VolumeId,
     seq: u32,
+    /// Where the written part of the volume begins.
+    start: u64,
 }
 
 impl Shard {
@@ -32,7 +34,7 @@ impl Shard {
         let owner = Owner { node: 1, incarnation: 1 };
         let open = command::encode_open_session(SessionId(7), Epoch(1), volume, owner);
         cluster.propose(0, vec![(open, 1001)]);
-        let mut shard = Self { cluster, volume, seq: 0 };
+        let mut shard = Self { cluster, volume, seq: 0, start: 0 };
         shard.write(FULL);
         assert_eq!(shard.backlog_bytes(), [0; 3], "a healthy shard has no backlog");
         shard
@@ -53,7 +55,7 @@ impl Shard {
             let (cluster, seq) = (&mut self.cluster, self.seq);
             let (leader, offset) = (cluster.leader().unwrap(), u64::from(seq % FULL));
             let data = vec![seq.to_le_bytes()[0]; WRITE_BYTES];
-            let (session, offset) = (SessionId(7), offset * WRITE_BYTES as u64);
+            let (session, offset) = (SessionId(7), self.start + offset * WRITE_BYTES as u64);
             let write =
                 command::encode_write(session, Epoch(1), seq.into(), self.volume, offset, &data);
             cluster.propose(leader, vec![(write, seq)]);
@@ -183,10 +185,13 @@ fn a_damaged_backlog_leads_to_a_resync() {
 }
 
 #[test]
-fn a_member_with_a_full_disk_gets_a_resync() {
+fn a_member_without_space_for_the_new_data_gets_a_resync() {
     let mut shard = Shard::with_backlog();
-    shard.cluster.nodes[0].replica.set_disk_full(ReplicaId::new(3).unwrap(), true);
+    shard.cluster.nodes[0].replica.set_free_bytes(ReplicaId::new(3).unwrap(), MIB);
     shard.checkpoint();
+    shard.assert_backlogs(3 * MIB..=5 * MIB);
+    shard.start = 100 * MIB;
+    shard.write(10);
     shard.assert_needs_resync();
 }
 

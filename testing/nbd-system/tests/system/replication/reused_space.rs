@@ -22,7 +22,8 @@ impl Setup {
     /// Creates the volumes `new` and `old`. A resync copies them in this order.
     fn start() -> Option<Self> {
         let disk = SmallDisk::mount(80 * MIB).map_err(|why| tools::skip(file!(), &why)).ok()?;
-        let mut cluster = shared_disk::builder().replicas(3).prepare();
+        let mut cluster =
+            shared_disk::builder().argument("--backlog-bytes-max=0").replicas(3).prepare();
         cluster.at_mut(SMALL).set_data_directory(&disk.path().join("data"));
         cluster.nodes().iter_mut().for_each(|node| node.spawn());
         cluster.wait_until_serving();
