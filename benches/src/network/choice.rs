@@ -41,7 +41,8 @@ impl Bench<'_> {
         for volume in ["first", "second", "third"] {
             let text = format!("{settings}nbd = \"{}\"\n", list.join(","));
             fs::write(directory.join("nbdctl.toml"), text).context("write nbdctl.toml")?;
-            let copies = [["import", "image", volume], ["export", volume, volume]];
+            let copies: [&[&str]; 2] =
+                [&["import", "--create", "image", volume], &["export", volume, volume]];
             for (count, arguments) in counts.iter_mut().zip(copies) {
                 let mut copy = without_settings(std::path::absolute(&site.nbdctl)?);
                 copy.current_dir(directory).arg("--config=nbdctl.toml").args(arguments);
