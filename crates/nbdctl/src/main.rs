@@ -138,7 +138,7 @@ enum Command {
     /// Show the NBD block devices of this machine.
     #[command(aliases = ["device", "showmapped"])]
     Devices(attach::ListArgs),
-    /// Print the options with which qemu or libvirt uses a volume.
+    /// Give a volume to a virtual machine of qemu or libvirt.
     #[command(after_help = qemu_disk::HELP)]
     QemuDisk(qemu_disk::Args),
     /// Prepare libvirt's XML for a live migration.
