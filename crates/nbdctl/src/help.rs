@@ -54,7 +54,7 @@ fn first_page(root: &Command) -> String {
 
 /// Replaces the descriptions of the `common` flags by their names, also in all subcommands.
 fn abridge(mut command: Command, common: &[Arg]) -> Command {
-    let mut names = Vec::new();
+    let mut used = Vec::new();
     for flag in common {
         // A command can hide a common flag, or have another flag of the same name.
         let is_shown = |own: &Arg| !own.is_hide_set() && own.get_help() == flag.get_help();
@@ -63,15 +63,16 @@ fn abridge(mut command: Command, common: &[Arg]) -> Command {
             Some(true) => command.mut_arg(flag.get_id().as_str(), |own| own.hide(true)),
             Some(false) => continue,
         };
-        names.extend(flag.get_long().map(|long| format!("--{long}")));
+        used.push(flag.clone());
     }
+    let names = Vec::from_iter(used.iter().filter_map(Arg::get_long).map(|it| format!("--{it}")));
     if !names.is_empty() {
         let (names, rest) =
             (names.join(", "), command.get_after_help().cloned().unwrap_or_default());
         command = command
             .after_help(format!("Common options (see `nbdctl --help`):\n  {names}\n\n{rest}"));
     }
-    command.mut_subcommands(|nested| abridge(nested, common))
+    command.mut_subcommands(|nested| abridge(nested, &used))
 }
 
 fn find<'a>(command: &'a Command, flag: &Arg) -> Option<&'a Arg> {

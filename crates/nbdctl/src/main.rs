@@ -224,16 +224,11 @@ fn command() -> clap::Command {
 }
 
 /// Overrides the global flags with `hidden` in a command and all its subcommands.
-fn override_flags(mut command: clap::Command, hidden: &[clap::Arg]) -> clap::Command {
-    let nested: Vec<String> =
-        command.get_subcommands().map(|nested| nested.get_name().to_owned()).collect();
-    for name in nested {
-        command = command.mut_subcommand(name, |command| override_flags(command, hidden));
-    }
+fn override_flags(command: clap::Command, hidden: &[clap::Arg]) -> clap::Command {
     // A command can have its own flag of the same name, such as `--tls`.
     let is_own = |flag: &&clap::Arg| command.get_arguments().any(|it| it.get_id() == flag.get_id());
     let hidden: Vec<clap::Arg> = hidden.iter().filter(|flag| !is_own(flag)).cloned().collect();
-    command.args(hidden)
+    command.args(&hidden).mut_subcommands(|nested| override_flags(nested, &hidden))
 }
 
 fn main() -> ExitCode {
@@ -354,6 +349,7 @@ mod tests {
         for asks in [&["volume", "list"][..], &["top"], &["operation", "watch"], &[]] {
             assert!(help(asks).contains("--server"), "{asks:?}");
         }
+        assert!(help(&["replica", "list"]).contains("--tls <DIR>"));
         for does_not in [
             &["up"][..],
             &["replica"],
