@@ -166,7 +166,7 @@ impl ProgressSnapshot {
     /// `45 % 460MiB of 1GiB, 210MiB/s, 3s left`
     fn text(&self) -> String {
         let mut text = match self.total {
-            0 if self.done == 0 => return "waiting to begin".to_owned(),
+            0 if self.done == 0 => return "please wait".to_owned(),
             0 => bytes(self.done),
             total => {
                 format!("{:>3} % {} of {}", self.percent(), bytes(self.done), bytes(total))
@@ -226,7 +226,7 @@ mod tests {
         assert_eq!(ProgressSnapshot { rate: None, ..HALF }.text(), " 50 % 512MiB of 1GiB");
         let stalled = ProgressSnapshot { rate: Some(0.0), ..HALF };
         assert_eq!(stalled.text(), " 50 % 512MiB of 1GiB, waiting");
-        assert_eq!(ProgressSnapshot { total: 0, done: 0, ..stalled }.text(), "waiting to begin");
+        assert_eq!(ProgressSnapshot { total: 0, done: 0, ..stalled }.text(), "please wait");
         assert_eq!(ProgressSnapshot { total: 0, ..HALF }.text(), "512MiB, 50MiB/s");
         let nearly = ProgressSnapshot { done: (1 << 30) - 1, rate: None, ..HALF };
         assert_eq!(nearly.percent(), 99);
