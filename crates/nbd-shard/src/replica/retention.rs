@@ -72,7 +72,7 @@ impl<R> ShardReplica<R> {
         self.checkpointed = self.checkpointed.max(applied);
         self.first_kept = Some(first_kept);
         self.update_need(now);
-        self.backlog.checkpointed(applied, self.writer.reader().checkpointed_bytes());
+        self.backlog.checkpointed(applied, self.writer.reader().checkpointed_total());
         if blocks_log && self.relocation == RelocationState::Idle {
             self.relocation = RelocationState::Wanted;
         }

@@ -309,7 +309,7 @@ impl ShardReader {
 
     /// The size of the chunks and versions in the data file. Does not block.
     #[must_use]
-    pub fn checkpointed_bytes(&self) -> u64 {
+    pub fn checkpointed_total(&self) -> u64 {
         let base = &self.shard.base;
         let chunks = base.counts().total(&base.ids_of(self.shard.id));
         chunks * CHUNK_BYTES + self.preserved_total()

@@ -42,7 +42,7 @@ impl StoredShard<'_> {
     /// A failure of the database.
     pub fn allocated_total(&self) -> Result<u64, ReadError> {
         let new = self.unallocated_in_overlays(None)?;
-        Ok(new * CHUNK_BYTES + self.reader.checkpointed_bytes())
+        Ok(new * CHUNK_BYTES + self.reader.checkpointed_total())
     }
 
     /// Reserves disk space for a mutation. If space is short or a clone is trimmed, this
