@@ -82,29 +82,31 @@ fn a_volume_names_the_nodes_of_its_copies_but_not_to_a_project() {
 #[test]
 fn an_incident_takes_one_row_and_hides_no_other_warning() {
     let story = [
-        (0, "node_down"),
-        (1, "leader_changed"),
-        (2, "volume_created"),
-        (10, "planner_acted"),
-        (20, "replica_added"),
-        (21, "node_down"),
-        (22, "leader_missing"),
-        (50, "node_up"),
+        (0, "node_down", "a"),
+        (1, "warning_began", "a"),
+        (2, "warning_began", "b"),
+        (10, "planner_acted", "c"),
+        (20, "replica_added", "c"),
+        (21, "node_down", "b"),
+        (22, "leader_missing", "c"),
+        (23, "node_up", "a"),
+        (50, "node_up", "b"),
     ];
-    let happen = |(minute, kind): (i64, &str)| Event {
+    let happen = |(minute, kind, name): (i64, &str, &str)| Event {
+        node: Some(name.to_owned()),
         time: Timestamp::from_second(minute * 60).unwrap(),
-        warning: ["node_down", "leader_missing"].contains(&kind),
+        warning: ["node_down", "leader_missing", "warning_began"].contains(&kind),
         ..event(kind)
     };
     let items = Vec::from_iter(story.into_iter().rev().map(happen));
-    check(&StartPage { events: items.clone(), ..outage() }, &["3 later events"], &[]);
+    check(&StartPage { events: items.clone(), ..outage() }, &["4 later events"], &[]);
     let [volume, node, cursor] = [""; 3].map(str::to_owned);
     let (view, events) =
         (EventView::Summary, Events { items, next: Some("n".to_owned()), ..Events::default() });
     let mut page = EventsPage { frame: frame(true), volume, node, cursor, view, events };
     let html = page.to_string();
     let rows = html.split("data-kind=\"").skip(1).map(|rest| rest.split('"').next().unwrap());
-    let expected = ["node_up", "leader_missing", "node_down", "volume_created", "node_down"];
+    let expected = ["node_up", "leader_missing", "node_down", "warning_began", "node_down"];
     assert_eq!(Vec::from_iter(rows), expected);
     page.view = EventView::All;
     check(&page, &["data-kind=\"planner_acted\"", "show=all&#38;cursor=n"], &["<details"]);
