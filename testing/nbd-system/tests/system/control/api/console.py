@@ -410,7 +410,8 @@ def lose_nodes() -> None:
     leader = browser.page_source.split('data-label="Leader">')[1].split("<")[0]
     ask(f"kill {leader}")
     watch_for("#sentence", f"Node {leader} does not answer. The volume works, with 2 of 3 copies.")
-    watch_for("#remedies", f"start {leader}")
+    find("#advice summary").click()
+    wait_for("#remedies", f"start {leader}")
     inspect()
     second = "nbd-1-2" if leader == "nbd-1-1" else "nbd-1-1"
     ask(f"kill {second}")
