@@ -24,6 +24,9 @@ const FOLLOWER: usize = 2;
 /// A resync of this much data takes 2 s.
 const OTHER_MEBIBYTES: u64 = 8;
 
+/// No replica accepts more entries while its log hangs.
+const QUEUED_ENTRIES_MAX: usize = 128;
+
 /// Longer than a read lease, and than the delay of a report of local reads.
 const SETTLING: Duration = Duration::from_millis(300);
 
@@ -68,12 +71,16 @@ impl World {
         self.machines[FOLLOWER - 1].log_hangs = true;
         // The end of this session would make all reads depend on a later entry.
         let _other = self.perform(3 * STEP_MAX, "the log must be overwritten", async move {
-            for mebibyte in (0..OTHER_MEBIBYTES).cycle().take(64) {
+            // The follower queues the first entries for its disk.
+            for _ in 0..QUEUED_ENTRIES_MAX {
+                other.write(0, Bytes::from(vec![0x5a; 512])).await?;
+            }
+            for mebibyte in (0..OTHER_MEBIBYTES).cycle().take(48) {
                 other.write(mebibyte << 20, Bytes::from(vec![0x5a; 1 << 20])).await?;
             }
             Ok(other)
         })?;
-        self.run_for(3 * SECOND)?;
+        self.run_for(2 * SECOND)?;
         self.machines[FOLLOWER - 1].log_hangs = false;
         self.perform(STEP_MAX, "the follower must begin a resync", async move {
             while !is_in_resync(api).await? {}
