@@ -63,7 +63,7 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(..=50))]
     loss_percent: u8,
     /// The in-flight writes of 1 MiB in the part `stream`.
-    #[arg(long, default_value_t = 8, value_parser = value_parser!(u32).range(1..=64))]
+    #[arg(long, default_value_t = 32, value_parser = value_parser!(u32).range(1..=64))]
     stream_depth: u32,
     /// TCP's congestion control between the hosts, such as cubic. Default: that of this machine.
     #[arg(long)]

@@ -41,19 +41,37 @@ impl Bench<'_> {
             let after = |seconds: u32| began + Duration::from_secs(seconds.into());
             let start = waits_ms(&writes[0], &(began..after(START_SECONDS)))?;
             let later = waits_ms(&writes[0], &(after(START_SECONDS)..after(seconds)))?;
-            Ok([rate, later.median, start.max, later.max, start.max.max(later.max) / later.median])
+            let joining = self.join_stream(site, place, job)?;
+            let longest = start.max.max(later.max).max(joining);
+            Ok([rate, later.median, start.max, later.max, joining, longest / later.median])
         })?;
         let rows = [
             ("stream, MiB/s", None),
             ("median wait beside the stream, ms", None),
             ("longest wait while the stream starts, ms", None),
             ("longest wait afterwards, ms", None),
+            ("longest wait of a writer that joins a stream, ms", None),
             ("longest wait against the median", Some(Bound::AtMost(4.0))),
         ];
         for ((what, bound), values) in rows.into_iter().zip(figures) {
             self.table.print(&format!("{}: {what}", place.describe()), &values, bound);
         }
         Ok(())
+    }
+
+    /// The longest wait in milliseconds of a writer that starts after the stream. A stream that has
+    /// been alone can have much more data in the queues.
+    fn join_stream(&self, site: &Site, place: Place, job: Job) -> Result<f64> {
+        let job = Job { seconds: 2 * START_SECONDS, ..job };
+        let (client, balancer) = place.hosts(site.cluster.wait_leader());
+        let target = site.target(balancer, SINGLE_WRITER)?;
+        let writer = self.small_writer(site, place)?;
+        let stream = self.hosts.on(client, || target.start(&job, VOLUME_BYTES, &REPEAT))?;
+        sleep(Duration::from_secs(START_SECONDS.into()));
+        let joined = Instant::now();
+        let (finished, writes) = Writes::timed(vec![writer], |_| stream.finish(&job))?;
+        finished?;
+        Ok(waits_ms(&writes[0], &(joined..Instant::now()))?.max)
     }
 
     pub(super) fn loss(&self) -> Result<()> {
