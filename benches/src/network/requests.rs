@@ -37,7 +37,9 @@ impl Bench<'_> {
                 let job = Job { name, rw, block_kib: 4, depth: 1, seconds };
                 let [trips] = in_turn(1, &self.clients(place)?, |(host, target)| {
                     let done = self.hosts.on(*host, || target.run(&job, VOLUME_BYTES, &REPEAT))?;
-                    Ok([done.p50_ms / f64::from(LONG_ROUND_TRIP_MS)])
+                    // The median would hide that only a part of the requests stays on the machine.
+                    let mean_ms = 1e3 / job.rate(&done);
+                    Ok([mean_ms / f64::from(LONG_ROUND_TRIP_MS)])
                 })?;
                 let what = format!("{}: round trips of a {name}", place.describe());
                 self.table.print(&what, &trips, Some(Bound::AtMost(aim + 0.5)));
