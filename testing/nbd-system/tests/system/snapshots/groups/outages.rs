@@ -98,11 +98,9 @@ fn a_restored_copy_can_have_an_incomplete_group() {
 }
 
 /// Takes the pending snapshot `DATA@s`, with an old time. Shard 1 decides about it.
-fn leave_pending(site: &Site) {
+fn leave_pending(site: &Site, first: VolumeId) {
     let id = u64::from_str_radix(site.json("volume show DATA")["id"].as_str().unwrap(), 16);
-    // Shard 1 does not know this id, like a shard that has lost what a split gave it.
-    let (first, first_shard) = (VolumeId::new(ShardId(0), 99), ShardId(1));
-    let cut = Cut { id: CutId::new(1).unwrap(), size: 2, first, first_shard };
+    let cut = Cut { id: CutId::new(1).unwrap(), size: 2, first, first_shard: ShardId(1) };
     let (volumes, name, labels) = (vec![VolumeId(id.unwrap())], "s".to_owned(), Labels::new());
     let take = TakeCut { cut, volumes, name, labels, key: 0, fingerprint: 0, now_ms: 1 };
     let request = call_to_wire(&Call::Take(take, HOLDS[0])).unwrap();
@@ -116,7 +114,7 @@ fn leave_pending(site: &Site) {
 fn health_names_a_snapshot_that_stays_pending() {
     let mut site = Site::start();
     site.cluster.at_mut(1).kill_9();
-    leave_pending(&site);
+    leave_pending(&site, VolumeId::new(ShardId(1), 99));
     let health = || site.operator.try_run("health").1;
     wait_until("the warning", || health().contains("@s\" of a group is still pending"));
     site.cluster.at_mut(1).start();
@@ -126,7 +124,8 @@ fn health_names_a_snapshot_that_stays_pending() {
 #[test]
 fn a_pending_snapshot_is_discarded_if_a_recovered_shard_has_forgotten_the_first_volume() {
     let mut site = Site::start_as(builder().shards(&[&["a"], &["b", "c"]]));
-    leave_pending(&site);
+    // Shard 1 does not know this id, like a shard that has lost what a split gave it.
+    leave_pending(&site, VolumeId::new(ShardId(0), 99));
 
     (1..3).for_each(|index| site.cluster.at_mut(index).kill_9());
     let mut recover = nbdctl();
