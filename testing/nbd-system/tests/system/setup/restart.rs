@@ -1,7 +1,10 @@
 //! `nbdctl cluster restart`, and the settings that `nbdctl cluster set` changes without a restart.
 
-use nbd_testkit::{Target, wait_until};
+use std::process::Command;
+
+use nbd_testkit::{Target, require_tools, wait_until};
 use nbd_tls::Tls;
+use nbd_tls::files::CA_CERT;
 
 use super::support::{Machine, Member as _};
 use crate::up::support::exits;
@@ -49,13 +52,17 @@ fn one_machine_restarts_only_with_force_and_keeps_its_settings() {
 
 #[test]
 fn the_open_page_of_a_machine_names_no_volume() {
+    require_tools!["curl"];
     let root = tempfile::tempdir().unwrap();
     let a = Machine::init(root.path(), "a");
     a.run(&["volume", "create", "payroll", "--size=1MiB"]);
     let mut client = balancer(&a).connect("payroll").unwrap();
     client.read(0, 512).unwrap();
-    let page = nbd_testkit::http::get(("127.0.0.1", a.other_ports[0]), "/sessions").unwrap();
-    assert!(page.json()["total"] == 1 && !page.body.contains("payroll"), "{}", page.body);
+    let mut curl = Command::new("curl");
+    curl.args(["-sS", "--noproxy", "*", "--cacert"]).arg(a.dir.join("tls/root").join(CA_CERT));
+    curl.arg(format!("https://127.0.0.1:{}/sessions", a.other_ports[0]));
+    let page = String::from_utf8(exits(&mut curl, 0).0).unwrap();
+    assert!(page.contains(r#""export":null"#) && !page.contains("payroll"), "{page}");
 }
 
 mod long {
