@@ -42,7 +42,7 @@ cases! {
         earlier_leader_unanswered: "returns", 5;
         epoch_at_admission_only: "sessions", 4;
         fence_spares_queue: "hosts", 1;
-        fenced_reads_on: "followers", 1;
+        fenced_reads_on: "followers", 2;
         follower_behind: "followers", 1;
         foreign_lease_ignored: "modes", 3;
         front_end_decides: "writers", 1;
@@ -67,11 +67,11 @@ cases! {
         partial_read_restarted: "sessions", 6;
         payload_unverified: "payloads", 1;
         persisted_without_payload: "elections", 1;
-        read_beside_write: "followers", 1;
+        read_beside_write: "followers", 16;
         references_forgotten: "direct", 2;
         replay_reordered: "sessions", 3;
         replay_without_resume: "sessions", 3;
-        resync_serves: "followers", 1;
+        resync_serves: "followers", 18;
         shrunk_bytes_kept: "volumes", 1;
         slot_reused_early: "checkpoints", 1;
         source_resumes: "hosts", 1;
