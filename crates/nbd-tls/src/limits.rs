@@ -14,10 +14,10 @@ pub(crate) const FILE_BYTES_MAX: u64 = 8 << 20;
 /// The longest name of a certificate's owner. X.509 allows 64 characters of up to 4 bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 256;
 
-/// Bytes that are encrypted for one system call: 17 full records, so that 1 MiB and its headers
-/// take four calls. Each call can wake the receiver. Much more would not fit into the CPU cache.
+/// Bytes that are encrypted for one system call: eight full records. They fit into the CPU cache.
+/// With more, glibc returns their memory after each call, and the page faults outweigh the gain.
 /// A stream holds at most this much encrypted output, and only while its socket is full.
-pub(crate) const SEND_BYTES_MAX: usize = 272 << 10;
+pub(crate) const SEND_BYTES_MAX: usize = 128 << 10;
 
 /// The most encrypted bytes that one system call reads. Each thread has one buffer of this size.
 /// It holds what one call has sent, and the overhead of the records.

@@ -24,7 +24,7 @@ use crate::{BoxFuture, Certificate, Identity, Protocol, Reason, Refusal};
 /// When the peer's certificate is revoked, the stream shuts its socket down. All waits then end,
 /// and all calls fail with a [`Refusal`].
 ///
-/// With [`AsyncWrite`], flush before waiting for an answer: up to 272 KiB can remain in the stream.
+/// With [`AsyncWrite`], flush before waiting for an answer: up to 128 KiB can remain in the stream.
 #[derive(Debug)]
 pub struct Stream(Kind);
 

@@ -95,12 +95,6 @@ async fn small_slices_share_one_record() {
 }
 
 #[tokio::test]
-async fn the_largest_mutation_and_its_headers_take_four_writes() {
-    let (mut writer, _reader) = secured().await;
-    assert!(4 * writer.write(&pattern()).await.unwrap() >= (1 << 20) + 4096);
-}
-
-#[tokio::test]
 async fn a_message_of_a_known_length_takes_one_read() {
     let (mut writer, reader) = secured().await;
     let message = [1; 20_000];
