@@ -41,9 +41,9 @@ pub(crate) const SHARE_WIDE_BYTES: u64 = 4 << 20;
 /// busy disk needs 200 %: a write waits for the current flush, and then for its own.
 pub(crate) const SHARE_QUEUE_PERCENT: u32 = 250;
 
-/// A write that meets no queue counts as at least this slow. A queue of 100 ms is thus always
-/// allowed, which keeps the batches of a fast disk large.
-pub(crate) const SHARE_BASE_MIN: Duration = Duration::from_millis(40);
+/// A write that meets no queue counts as at least this slow. A queue of 250 ms is thus always
+/// allowed, which keeps the writes of the log full if the disk or the CPU is the limit.
+pub(crate) const SHARE_BASE_MIN: Duration = Duration::from_millis(100);
 
 /// Writes from this size on are large: eight of them fill [`SHARE_WIDE_BYTES`].
 pub(crate) const SHARE_LARGE_BYTES: u64 = 512 << 10;

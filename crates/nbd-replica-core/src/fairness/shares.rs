@@ -224,7 +224,7 @@ mod tests {
         for link in [[84, 1], [1, 1], [84, 20], [2, 20], [84, 300], [40, 150], [84, 1], [900, 1]] {
             let [per_mib, round_trip] = link.map(Duration::from_millis);
             let (longest, used) = node.stream(per_mib, round_trip);
-            let allowed = (3 * (per_mib + round_trip)).max(Duration::from_millis(100));
+            let allowed = (3 * (per_mib + round_trip)).max(Duration::from_millis(250));
             assert!(longest <= allowed && used > 0.9, "{link:?}: {longest:?}, {used}");
             node.now += SHARE_ACTIVE;
         }
