@@ -15,7 +15,7 @@ use nbd_planted::{Fault, is_planted};
 
 use crate::session::{ClientSession, QueryId};
 
-/// The id of a request for a lease that no read waits for. No query has it.
+/// The id of a request for a lease that belongs to no single read. No query has it.
 pub const RENEWAL: QueryId = QueryId(0);
 
 /// Answered mutations whose ranges are kept. All reads depend on the older ones. A follower learns
@@ -24,6 +24,13 @@ const ANSWERED_MAX: usize = 256;
 
 /// The pause after a refusal. The usual cause is a command that waits for one lease.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(100);
+
+/// Without a lease, longer reads wait for one. At the leader, their data could fill the relay, and
+/// each lease would end before it arrives.
+const SMALL_READ_BYTES_MAX: u64 = 8 << 10;
+
+/// How long no read waits for a lease, after a refusal or two late leases.
+const WAIT_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long a follower may take for a read. Far more than a working disk needs, and less than a
 /// failover.
@@ -38,6 +45,8 @@ pub enum ReadRoute {
     Follower(EntryId),
     /// Nowhere yet. The caller asks the leader for a lease, under the id of the read.
     AskFirst,
+    /// Nowhere yet. The read waits for the answer to [`RENEWAL`].
+    Wait,
 }
 
 /// The state of local reads. It lasts for one attachment.
@@ -46,6 +55,10 @@ pub struct LocalReads {
     /// The lease ends at this time.
     lease_end: Duration,
     renewal: Renewal,
+    /// The last lease had nearly ended when it arrived, and reads wait for the next one.
+    was_late: bool,
+    /// No read waits for a renewal before this time.
+    waits_from: Duration,
     /// The leader's last position. Zero before the first.
     position: LogIndex,
     /// Every read depends on this entry.
@@ -54,7 +67,7 @@ pub struct LocalReads {
     unanswered: VecDeque<(u64, Range<u64>)>,
     /// The latest answered mutations. Their positions never decrease.
     answered: VecDeque<(LogIndex, Range<u64>)>,
-    /// The reads that wait for their own lease.
+    /// The reads that wait for a lease.
     asking: BTreeMap<QueryId, Range<u64>>,
     at_follower: BTreeMap<QueryId, Read>,
 }
@@ -82,6 +95,8 @@ impl LocalReads {
         let mut reads = Self {
             lease_end: Duration::ZERO,
             renewal: Renewal::DueAt(Duration::ZERO),
+            was_late: false,
+            waits_from: Duration::ZERO,
             position: LogIndex::ZERO,
             floor: EntryId::default(),
             unanswered: VecDeque::new(),
@@ -133,29 +148,29 @@ impl LocalReads {
         is_due
     }
 
-    /// Handles the answer to a request for a lease. Returns the route of a read that has waited.
+    /// Handles the answer to a request for a lease. Returns the routes of the reads that have
+    /// waited. If they wait on, [`RENEWAL`] has the route [`ReadRoute::AskFirst`].
     pub fn granted(
         &mut self,
         now: Duration,
         id: QueryId,
         lease: Option<ReadLease>,
-    ) -> Option<ReadRoute> {
+    ) -> Vec<(QueryId, ReadRoute)> {
         if let Some(ReadLease { changed, .. }) = lease {
             self.floor = EntryId { index: self.floor.index.max(changed.index), ..changed };
         }
         if let (RENEWAL, Renewal::AskedAt(asked)) = (id, self.renewal) {
-            self.renewal = match lease {
-                None => Renewal::DueAt(now + REFUSAL_PAUSE),
-                Some(lease) if lease.time.is_zero() => Renewal::ForEachRead,
-                Some(lease) => {
-                    self.lease_end = asked + lease.time;
-                    Renewal::DueAt(asked + lease.time / 4)
-                }
-            };
+            self.renewal = self.renewed(asked, now, lease);
+            let waiting = std::mem::take(&mut self.asking).into_iter();
+            let mut routes = Vec::from_iter(waiting.map(|(id, at)| (id, self.begin(now, id, at))));
+            if !self.asking.is_empty() && self.take_renewal(now) {
+                routes.push((RENEWAL, ReadRoute::AskFirst));
+            }
+            return routes;
         }
-        let range = self.asking.remove(&id)?;
+        let Some(range) = self.asking.remove(&id) else { return Vec::new() };
         let needed = lease.and_then(|_| self.needed_by(&range));
-        Some(self.send(id, needed, Read { range, began: now, is_confirmed: true }))
+        vec![(id, self.send(id, needed, Read { range, began: now, is_confirmed: true }))]
     }
 
     /// The entry that a follower needs for a read under the lease. `None` if it must not answer.
@@ -170,11 +185,14 @@ impl LocalReads {
         now < self.lease_end
     }
 
-    /// Decides where a new read goes.
+    /// Decides where a new read goes. Call [`Self::take_renewal`] next.
     pub fn begin(&mut self, now: Duration, id: QueryId, range: Range<u64>) -> ReadRoute {
-        if self.renewal == Renewal::ForEachRead && !self.is_being_written(&range) {
+        let asks = self.renewal == Renewal::ForEachRead;
+        let is_large = range.end - range.start > SMALL_READ_BYTES_MAX;
+        let waits = is_large && !self.has_lease(now) && now >= self.waits_from;
+        if (asks || waits) && !self.is_being_written(&range) {
             self.asking.insert(id, range);
-            return ReadRoute::AskFirst;
+            return if asks { ReadRoute::AskFirst } else { ReadRoute::Wait };
         }
         let needed = self.leased(now, &range);
         self.send(id, needed, Read { range, began: now, is_confirmed: false })
@@ -211,6 +229,25 @@ impl LocalReads {
     #[must_use]
     pub fn is_overdue(&self, now: Duration) -> bool {
         self.at_follower.values().any(|read| now > read.began + READ_TIME_MAX)
+    }
+
+    fn renewed(&mut self, asked: Duration, now: Duration, lease: Option<ReadLease>) -> Renewal {
+        let Some(ReadLease { time, .. }) = lease else {
+            self.waits_from = now + WAIT_PAUSE;
+            return Renewal::DueAt(now + REFUSAL_PAUSE);
+        };
+        if time.is_zero() {
+            return Renewal::ForEachRead;
+        }
+        let is_late = now > asked + time / 4 * 3;
+        if !is_late {
+            self.lease_end = asked + time;
+        } else if self.was_late {
+            // Earlier reads can delay one answer. Now the leader itself is too far away.
+            self.waits_from = now + WAIT_PAUSE;
+        }
+        self.was_late = is_late && !self.was_late && !self.asking.is_empty();
+        Renewal::DueAt(asked + time / 4)
     }
 
     fn send(&mut self, id: QueryId, needed: Option<EntryId>, read: Read) -> ReadRoute {
@@ -295,6 +332,22 @@ mod tests {
         assert_eq!(reads.begin(ms(51), QueryId(2), 0..512), ReadRoute::Leader);
     }
 
+    // Bug: on a slow link, each lease arrived behind the data of large reads, and had ended.
+    #[test]
+    fn large_reads_wait_for_a_lease_unless_the_leader_is_too_far_away() {
+        let lease = Some(ReadLease { time: ms(200), changed: entry(5) });
+        for (arrival, route) in
+            [(1_310, ReadRoute::Follower(entry(10))), (1_600, ReadRoute::Leader)]
+        {
+            let mut reads = with_lease(ms(200));
+            assert_eq!(reads.begin(ms(1_000), READ, 0..1 << 20), ReadRoute::Wait);
+            assert!(reads.take_renewal(ms(1_000)));
+            let again = [(READ, ReadRoute::Wait), (RENEWAL, ReadRoute::AskFirst)];
+            assert_eq!(reads.granted(ms(1_300), RENEWAL, lease), again);
+            assert_eq!(reads.granted(ms(arrival), RENEWAL, lease), [(READ, route)]);
+        }
+    }
+
     #[test]
     fn in_the_read_mode_quorum_each_read_asks_the_leader() {
         let mut reads = with_lease(Duration::ZERO);
@@ -303,7 +356,7 @@ mod tests {
             [(None, ReadRoute::Leader), (Some(lease), ReadRoute::Follower(entry(12)))]
         {
             assert_eq!(reads.begin(ms(50), READ, 0..512), ReadRoute::AskFirst);
-            assert_eq!(reads.granted(ms(60), READ, answer), Some(route));
+            assert_eq!(reads.granted(ms(60), READ, answer), [(READ, route)]);
             assert_eq!(reads.accepts(ms(70), READ), answer.is_some());
         }
     }

@@ -93,7 +93,7 @@ impl World {
             Message::MutationDone { seq, .. } | Message::NoSpace { seq } => local.answered(seq),
             Message::Position(index) => local.leader_reached(index),
             Message::Lease(id, lease) => {
-                if let Some(route) = local.granted(now, id, lease) {
+                for (id, route) in local.granted(now, id, lease) {
                     self.send_read(client, id, route);
                 }
             }
@@ -169,14 +169,11 @@ impl World {
     }
 
     fn send_read(&mut self, client: usize, id: QueryId, route: ReadRoute) {
-        let Some((attachment, rest)) = self.attachment_of(client).zip(self.rest_of(client, id))
-        else {
-            return;
-        };
-        match route {
-            ReadRoute::Leader => self.send_query(client, id, rest),
-            ReadRoute::AskFirst => self.ask_for_lease(client, id),
-            ReadRoute::Follower(needed) => {
+        match (route, self.attachment_of(client).zip(self.rest_of(client, id))) {
+            (ReadRoute::AskFirst, _) => self.ask_for_lease(client, id),
+            (ReadRoute::Wait, _) | (_, None) => {}
+            (ReadRoute::Leader, Some((_, rest))) => self.send_query(client, id, rest),
+            (ReadRoute::Follower(needed), Some((attachment, _))) => {
                 let (node, wait) = (self.node_beside(client), self.read_delay());
                 let read = FollowerRead { attachment, id, needed };
                 self.schedule.after(wait, ScheduledEvent::FollowerRead { node, client, read });

@@ -98,15 +98,16 @@ impl SessionClient {
 
     /// Sends the rest of a pending read.
     pub(super) fn send_read(&mut self, id: QueryId, route: ReadRoute) {
+        let needed = match route {
+            ReadRoute::AskFirst => return self.tell_leader(LocalReadRequest::Lease(id)),
+            ReadRoute::Wait => return,
+            ReadRoute::Follower(needed) => Some(needed),
+            ReadRoute::Leader => None,
+        };
         let Some(query) = self.session.rest_of(id) else { return };
         let trace = self.session.query_token(id).and_then(|request| request.trace);
-        let is_sent = match route {
-            ReadRoute::AskFirst => return self.tell_leader(LocalReadRequest::Lease(id)),
-            ReadRoute::Follower(needed) => {
-                self.follower.as_mut().is_some_and(|it| it.link.read(id, query, needed, trace))
-            }
-            ReadRoute::Leader => false,
-        };
+        let follower = self.follower.as_mut().zip(needed);
+        let is_sent = follower.is_some_and(|(it, needed)| it.link.read(id, query, needed, trace));
         if !is_sent {
             self.end_local_read(id);
             self.send_query(id, query, trace);
@@ -118,7 +119,7 @@ impl SessionClient {
             (LeaseNotice::Offer, None) => self.follower = Some(Box::new(Follower::new())),
             (LeaseNotice::Position(index), Some(reads)) => reads.leader_reached(index),
             (LeaseNotice::Answer(id, lease), Some(reads)) => {
-                if let Some(route) = reads.granted(since_boot(), id, lease) {
+                for (id, route) in reads.granted(since_boot(), id, lease) {
                     self.send_read(id, route);
                 }
             }
