@@ -80,7 +80,6 @@ impl World {
             }
             Ok(other)
         })?;
-        self.run_for(2 * SECOND)?;
         self.machines[FOLLOWER - 1].log_hangs = false;
         self.perform(STEP_MAX, "the follower must begin a resync", async move {
             while !is_in_resync(api).await? {}
