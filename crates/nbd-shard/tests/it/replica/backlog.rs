@@ -139,6 +139,8 @@ fn a_former_leader_replays_after_two_elections() {
 #[test]
 fn a_long_absence_ends_the_backlog_and_one_pass_outlasts_the_log() {
     let mut shard = Shard::with_backlog();
+    // For its first 10 s of silence, a member may only have paused a replay.
+    shard.cluster.run(500);
     shard.write(FULL);
     shard.assert_backlogs(0..=0);
     shard.assert_needs_resync();
