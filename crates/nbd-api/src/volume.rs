@@ -10,6 +10,14 @@ use crate::{Fill, HealthStatus, Parent, RecentIo, SnapshotUse, Timestamp};
 /// Marks the volumes that the Docker plugin has created.
 pub const DOCKER_LABEL: &str = "docker/managed";
 
+/// The labels of the programs that find a volume by its name, and would lose it in a rename.
+pub const NAME_USERS: [(&str, &str); 4] = [
+    (crate::kubernetes::CREATED_BY_LABEL, "Kubernetes"),
+    (DOCKER_LABEL, "Docker"),
+    (crate::STANDBY_OF_LABEL, "a mirror"),
+    (crate::LAST_MIRROR_LABEL, "a mirror"),
+];
+
 /// Name-value pairs for finding volumes. A volume has at most 64 labels. A name has 1 to 63 bytes,
 /// and a value has up to 255.
 pub type Labels = BTreeMap<String, String>;

@@ -5,13 +5,9 @@ use std::collections::BTreeSet;
 
 use axum::Json;
 use axum::http::StatusCode;
-use nbd_api::kubernetes::CREATED_BY_LABEL;
 use nbd_api::time::from_millis;
-use nbd_api::volume::DOCKER_LABEL;
-use nbd_api::{
-    DELETED_LABEL, DeletedVolume, LAST_MIRROR_LABEL, Page, RenameVolume, STANDBY_OF_LABEL,
-    UndeleteVolume, Volume,
-};
+use nbd_api::volume::NAME_USERS;
+use nbd_api::{DELETED_LABEL, DeletedVolume, Page, RenameVolume, UndeleteVolume, Volume};
 use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
 use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1::{self, Event};
@@ -29,14 +25,6 @@ use crate::service::scope::Scope;
 use crate::service::state::Deadline;
 use crate::service::views::{id_text, usage, volume_view};
 use crate::service::volumes::find;
-
-/// The labels of the programs that find a volume by its name, and would lose it in a rename.
-const NAME_USERS: [(&str, &str); 4] = [
-    (CREATED_BY_LABEL, "Kubernetes"),
-    (DOCKER_LABEL, "Docker"),
-    (STANDBY_OF_LABEL, "a mirror"),
-    (LAST_MIRROR_LABEL, "a mirror"),
-];
 
 /// The position of a deleted volume in the list, and the content of a cursor.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -159,7 +147,9 @@ pub(super) async fn rename(
     let deadline = api.deadline();
     let (shard, volume) = named(&api, &old, deadline).await?;
     let user = NAME_USERS.iter().find(|(label, _)| volume.labels.contains_key(*label));
-    if let Some((label, user)) = user.filter(|_| !force && new != old) {
+    // Scripts of earlier releases send no `force`. Their clusters have no access record.
+    let is_guarded = !force && new != old && api.access_record().is_some();
+    if let Some((label, user)) = user.filter(|_| is_guarded) {
         return Err(ErrorResponse::conflict(format!(
             "the label {label} shows that {user} finds this volume by its name: \
              `nbdctl volume rename --force` renames it anyway"

@@ -1,6 +1,7 @@
 //! Renames volumes, and lists, undeletes and purges deleted ones.
 
 use clap::Subcommand;
+use nbd_api::volume::NAME_USERS;
 use nbd_api::{DeletedVolume, RenameVolume, UndeleteVolume, Volume};
 use nbd_service::stderr;
 
@@ -58,7 +59,7 @@ Example:
 
 No data is copied. The volume keeps its snapshots, clones, settings and access rules. Its backups
 in a repository continue, and stay incremental. Kubernetes, Docker and mirrors find a volume by its
-name, so theirs need --force.";
+name. A cluster from `nbdctl init` renames theirs only with --force.";
 
 const UNDELETE_HELP: &str = "\
 Examples:
@@ -105,6 +106,10 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
                 if force { requests::rename_volume_by_force } else { requests::rename_volume };
             let response = context.client.send(&rename(&old, &RenameVolume { name: new }))?;
             let old = human::name(&old);
+            let labels = response.value()?.labels;
+            if let Some((_, user)) = NAME_USERS.iter().find(|it| labels.contains_key(it.0)) {
+                stderr::print_line(&format!("warning: {user} still looks for the name {old}"));
+            }
             let text =
                 |_: &Output, it: &Volume| format!("{old} is now {}\n", human::name(&it.name));
             context.out.print_response(&response, text)

@@ -73,7 +73,7 @@ impl History {
             }
             7 => drop(exits(self.site.repo("prune r --keep last:1"), 0)),
             8 if exists && !self.volumes.contains_key(other) => {
-                self.site.run(&format!("volume rename {name} {other} --force"), 0, "");
+                self.site.run(&format!("volume rename {name} {other}"), 0, "");
                 let content = self.volumes.remove(name).unwrap();
                 self.volumes.insert(other, content);
             }

@@ -73,6 +73,16 @@ fn a_machine_writes_unencrypted_images_only_on_request() {
     assert!(target.join("manifest.json").exists());
 }
 
+#[test]
+fn the_volume_of_a_driver_is_renamed_only_by_force() {
+    let root = tempfile::tempdir().unwrap();
+    let a = Machine::init(root.path(), "a");
+    a.run(&["volume", "create", "db", "--size=1MiB", "--label=docker/managed=true"]);
+    let mut rename = a.nbdctl(&["volume", "rename", "db", "store"]);
+    assert!(exits(&mut rename, 3).1.contains("Docker finds this volume"));
+    exits(rename.arg("--force"), 0);
+}
+
 mod long {
     use super::*;
 

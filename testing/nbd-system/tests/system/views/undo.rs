@@ -190,7 +190,7 @@ fn a_rollback_waits_a_moment_for_its_client_to_leave() {
 }
 
 #[test]
-fn a_volume_that_a_program_finds_by_its_name_is_renamed_only_by_force() {
+fn a_rename_warns_of_the_program_that_uses_the_old_name() {
     let (_cluster, operator) = start(&[]);
     for (name, label, user) in [
         ("a", "cinderblock/created-by=csi", "Kubernetes"),
@@ -200,7 +200,6 @@ fn a_volume_that_a_program_finds_by_its_name_is_renamed_only_by_force() {
     ] {
         operator.run(&format!("volume create {name} --size 8MiB --label {label}"), 0);
         let rename = format!("volume rename {name} {name}2");
-        assert_shows(&operator.run(&rename, 3), &[user, "--force"]);
-        operator.run(&format!("{rename} --force"), 0);
+        assert_shows(&operator.run(&rename, 0), &[&format!("warning: {user} still looks")]);
     }
 }

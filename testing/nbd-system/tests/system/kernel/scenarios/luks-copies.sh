@@ -76,7 +76,7 @@ step "a copy keeps its key through a limit, a rename, the trash and a split"
 nbdctl volume clone kubernetes/db kubernetes/copy --copy
 has_label kubernetes/copy
 nbdctl volume set kubernetes/copy --iops 5000
-wait_for nbdctl volume rename kubernetes/copy kubernetes/renamed --force
+wait_for nbdctl volume rename kubernetes/copy kubernetes/renamed
 nbdctl cluster set --keep-deleted 1d
 delete renamed
 nbdctl volume undelete kubernetes/renamed
