@@ -11,7 +11,7 @@ use nbd_service::HumanDuration;
 use nbd_service::exit::USAGE;
 use serde_json::json;
 
-use crate::api::{ApiFlags, Settings};
+use crate::api::{ApiFlags, Settings, is_enrolled};
 use crate::copying::{self, CopyFlags, ProgressDisplay};
 use crate::failure::{FAILED, Failure, NOT_ALLOWED};
 use crate::human;
@@ -74,6 +74,12 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     args.check()?;
     api_flags.refuse_overrides(&["NBDCTL_NBD"])?;
     let progress = ProgressDisplay::new(args.common.quiet);
+    if args.every.is_some() && args.overwrite == Some(None) {
+        progress.warn(
+            "warning: after a restart, a plain --overwrite can replace a promoted volume; omit it, \
+             and use the --overwrite=STATE that a refusal names",
+        );
+    }
     let rounds = rounds(args, api_flags, &progress);
     // The rounds show the progress themselves, so that the pauses between them are silent.
     let result = copying::run(&ProgressDisplay::new(true), INTERRUPTED, rounds);
@@ -130,7 +136,7 @@ async fn next_round(
         flags.chosen_nbd = Some(list);
         flags.cluster(api_flags, read_limit, progress)
     };
-    let (to_api, Settings { config, .. }) = args.standby_settings()?;
+    let (to_api, Settings { config, tls, .. }) = args.standby_settings()?;
     let mut to = args.common.clone();
     to.chosen_nbd = None;
     let mirror = Mirror {
@@ -140,7 +146,10 @@ async fn next_round(
         may_overwrite,
         overwrite: match &args.overwrite {
             Some(Some(state)) => Overwrite::Branch(state),
-            _ if args.every.is_some() => Overwrite::NeverPromoted,
+            // The scripts of older setups may rely on the plain flag.
+            _ if args.every.is_some() && tls.as_deref().is_some_and(is_enrolled) => {
+                Overwrite::NeverPromoted
+            }
             _ => Overwrite::Any,
         },
         standby_hint: format!("check the standby's cluster, and its file {}", config.display()),

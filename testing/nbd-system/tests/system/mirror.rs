@@ -297,6 +297,7 @@ fn rounds_outlast_outages_and_end_with_a_promotion() {
     let (mut mirror, _guard) = start();
     send_signal(mirror.id(), Signal::TERM);
     assert!(wait(&mut mirror).success());
+    assert_eq!(count("a plain --overwrite can replace"), 1);
 
     let (mut mirror, _guard) = start();
     for (network, byte) in [(&network, 2), (&other, 3)] {
@@ -375,8 +376,6 @@ fn a_forgotten_overwrite_spares_a_promoted_volume() {
 
     b.promote();
     b.write(&[0], 9);
-    for flags in [&[named][..], &["--overwrite", "--every=1s"]] {
-        assert!(exits(&mut a.mirror(&b, flags), 3).1.contains("it was promoted"));
-    }
+    assert!(exits(&mut a.mirror(&b, &[named]), 3).1.contains("it was promoted"));
     assert_eq!(b.read("ro")[0], 9);
 }

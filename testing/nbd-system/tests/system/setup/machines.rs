@@ -83,6 +83,18 @@ fn the_volume_of_a_driver_is_renamed_only_by_force() {
     exits(rename.arg("--force"), 0);
 }
 
+#[test]
+fn a_restarted_mirror_spares_a_promoted_volume() {
+    let root = tempfile::tempdir().unwrap();
+    let [a, b] = ["a", "b"].map(|name| Machine::init(root.path(), name));
+    a.run(&["volume", "create", "db", "--size=1MiB"]);
+    let to = format!("--to={}", b.dir.join("nbdctl.toml").display());
+    let mut mirror = a.nbdctl(&["mirror", "db", &to, "--overwrite"]);
+    exits(&mut mirror, 0);
+    b.run(&["volume", "promote", "db"]);
+    assert!(exits(mirror.arg("--every=1s"), 3).1.contains("it was promoted"));
+}
+
 mod long {
     use super::*;
 
