@@ -11,6 +11,7 @@ use nbd_backup::store::{Location, portable_settings, refuse_remote};
 use nbd_service::stderr;
 
 use super::Target;
+use super::init::check_outside_data;
 use crate::api::requests;
 use crate::copying::key_file;
 use crate::failure::Failure;
@@ -53,6 +54,9 @@ pub(super) struct Args {
 pub(super) fn run(mut context: CommandContext, args: &Args) -> Result<(), Failure> {
     let Target { path, flags } = &args.repository;
     let location = Location::from_path(path)?;
+    if let Location::Directory(dir) = &location {
+        check_outside_data(dir).map_err(Failure::usage)?;
+    }
     let key_path = match flags.require_key_path(&location) {
         // The cluster keeps the key that it has.
         Err(_) if args.replace => None,

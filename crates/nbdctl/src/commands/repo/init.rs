@@ -48,6 +48,10 @@ pub(super) async fn run(
     }
     if let Location::Directory(dir) = &location {
         check_directory(dir, key_path)?;
+        // Scripts of earlier releases may have mounted a lasting disk there.
+        if let Err(risk) = check_outside_data(dir) {
+            progress.warn(&format!("warning: {risk}"));
+        }
     }
     // The key comes first, so that a crash cannot leave a repository without one.
     let (key, age) = match existing_key {
@@ -70,6 +74,19 @@ pub(super) async fn run(
     print_json(api_flags, progress, &json!({"repository": repository, "id": id, "key_file": file}))
 }
 
+/// Fails for a directory within `NBD_DATA_DIR`, which the image sets in each container.
+pub(super) fn check_outside_data(dir: &Path) -> Result<(), String> {
+    let data = env::var_os("NBD_DATA_DIR").and_then(|it| Path::new(&it).canonicalize().ok());
+    match data.filter(|data| dir.canonicalize().is_ok_and(|it| it.starts_with(data))) {
+        Some(data) => Err(format!(
+            "backups in {} would be deleted with the cluster: use a directory outside it, such as \
+             a mount at /backups",
+            data.display()
+        )),
+        None => Ok(()),
+    }
+}
+
 fn is_volume(directory: &str) -> bool {
     directory.parse::<Id>().is_ok()
 }
@@ -82,13 +99,6 @@ fn is_of_file_server(dir: &Path, name: &str) -> bool {
 fn check_directory(dir: &Path, key_path: &Path) -> Result<(), Failure> {
     let about = || format!("list {}", dir.display());
     let resolved = dir.canonicalize().with_context(about)?;
-    // The image sets this variable in each container.
-    let data = env::var_os("NBD_DATA_DIR").and_then(|it| Path::new(&it).canonicalize().ok());
-    if let Some(data) = data.filter(|data| resolved.starts_with(data)) {
-        let message = format!("backups in {} would be deleted with the cluster", data.display());
-        return Err(Failure::usage(message)
-            .hint("use a directory outside NBD_DATA_DIR; in a container, mount one at /backups"));
-    }
     if directory_of(key_path).canonicalize().is_ok_and(|it| it.starts_with(resolved)) {
         return Err(Failure::usage("a key within the repository would protect nothing")
             .hint("give --key-file a path outside the repository"));

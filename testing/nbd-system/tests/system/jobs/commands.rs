@@ -235,10 +235,11 @@ fn backups_outlast_a_deletion_that_can_be_undone() {
 }
 
 #[test]
-fn no_repository_is_created_in_the_data_directory() {
-    let shell = Shell::new().with("NBD_DATA_DIR", "data");
+fn the_cluster_gets_no_repository_in_its_data_directory() {
+    let (_site, shell) = Site::start();
+    let shell = shell.with("NBD_DATA_DIR", "data");
     fs::create_dir(shell.path("data")).unwrap();
-    shell.prints("repo init data/repo --key-file key", 64, "deleted with the cluster");
-    assert!(!shell.path("key").exists() && !shell.path("data/repo/repository.json").exists());
-    shell.run("repo init backups --key-file data/key");
+    shell.prints("repo init data/repo --key-file key", 0, "deleted with the cluster");
+    shell.prints("repo add local data/repo", 64, "deleted with the cluster");
+    shell.add_repository("backups");
 }
