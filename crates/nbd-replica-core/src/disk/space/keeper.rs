@@ -323,6 +323,7 @@ impl SpaceKeeper {
             matched: peer.matched,
             // A new leader assumes at first that no follower has any entry.
             needs_resync: peer.snapshot || (1..status.compacted.0).contains(&peer.matched.0),
+            replaying: peer.replaying,
         });
         let local = MemberProgress {
             replica: self.replica,
@@ -330,6 +331,7 @@ impl SpaceKeeper {
             active: true,
             matched: status.last,
             needs_resync: false,
+            replaying: false,
         };
         let members: Vec<MemberProgress> = others.chain([local]).collect();
         let reserved = self.space.tally.reserved();
@@ -517,8 +519,8 @@ mod tests {
         let members = [1, 2, 3].map(|id| {
             let replica = ReplicaId::new(id).unwrap();
             ledger.on_report(replica, report);
-            let (matched, needs_resync) = (LogIndex::ZERO, false);
-            MemberProgress { replica, voter: true, active: true, matched, needs_resync }
+            let (matched, needs_resync, replaying) = (LogIndex::ZERO, false, false);
+            MemberProgress { replica, voter: true, active: true, matched, needs_resync, replaying }
         });
         ledger.allowance(&members).limit
     }

@@ -74,6 +74,8 @@ pub(super) struct MemberProgress {
     /// The replica cannot catch up from the log. Its free space then says little, because it still
     /// holds data that was deleted.
     pub(super) needs_resync: bool,
+    /// The replica catches up from a backlog, so its reports lack the recent deletions.
+    pub(super) replaying: bool,
 }
 
 /// How much the leader may reserve.
@@ -245,7 +247,8 @@ impl Ledger {
     /// Finds a voter that follows the log, and whose disk is almost full. `members` includes this
     /// replica.
     pub(super) fn shortage(&self, members: &[MemberProgress]) -> Option<Shortage> {
-        let voters = members.iter().filter(|it| it.voter && it.active && !it.needs_resync);
+        let voters =
+            members.iter().filter(|it| it.voter && it.active && !it.needs_resync && !it.replaying);
         let newest = |id| Some((id, self.reports.get(&id)?.newest.report));
         Shortage::of(&voters.filter_map(|voter| newest(voter.replica)).collect::<Vec<_>>())
     }
@@ -350,6 +353,7 @@ mod tests {
             active: true,
             matched,
             needs_resync,
+            replaying: false,
         })
     }
 
@@ -503,6 +507,16 @@ mod tests {
         assert_eq!((ledger.allowance(&members).limit, ledger.shortage(&members)), (500, None));
         members[1].active = false;
         assert_eq!(ledger.allowance(&members).limit, 0);
+    }
+
+    #[test]
+    fn a_replaying_voter_neither_causes_nor_delays_automatic_deletions() {
+        let (mut ledger, mut members) = (leader([500, 500]), members());
+        members[2].replaying = true;
+        ledger.on_report(id(3), SpaceReport { total_slots: 1000, ..report(5, 40) });
+        assert_eq!(ledger.shortage(&members), None);
+        ledger.on_report(id(2), SpaceReport { total_slots: 1000, ..report(10, 0) });
+        assert_eq!(ledger.shortage(&members).unwrap().reclaimed, Some(LogIndex(10)));
     }
 
     #[test]
