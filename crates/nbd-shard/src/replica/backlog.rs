@@ -96,7 +96,7 @@ impl BacklogState {
     /// The entry above which the backlog should serve this follower.
     fn need_of(&mut self, now: Timestamp, peer: &PeerStatus) -> Option<LogIndex> {
         let matched = if peer.matched == LogIndex::ZERO { self.inherited } else { peer.matched };
-        if peer.replaying {
+        if peer.replaying && !peer.stalled {
             self.replay_expires = now.after(COPY_SILENT_MAX);
         }
         let is_away = (!peer.active || peer.stalled) && now >= self.replay_expires;

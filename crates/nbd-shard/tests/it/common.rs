@@ -58,6 +58,8 @@ pub(crate) struct Cluster {
     network: VecDeque<(usize, OutMessage)>,
     /// Isolated replicas, which neither send nor receive messages.
     pub(crate) cut: BTreeSet<usize>,
+    /// Replicas that receive no message above 4 KiB.
+    pub(crate) small_mtu: BTreeSet<usize>,
     pub(crate) now: u64,
     /// Log reads for followers that lagged.
     pub(crate) fetches: usize,
@@ -207,6 +209,7 @@ impl Cluster {
             nodes,
             network: VecDeque::new(),
             cut: BTreeSet::new(),
+            small_mtu: BTreeSet::new(),
             now: 1_000_000_000,
             fetches: 0,
             hung: BTreeSet::new(),
@@ -317,8 +320,9 @@ impl Cluster {
             while let Some((_, message)) = self.network.pop_front() {
                 busy = true;
                 let to = usize::try_from(message.to.get()).unwrap() - 1;
-                if !self.cut.contains(&to) {
-                    let bytes = message.bytes.to_bytes();
+                let bytes = message.bytes.to_bytes();
+                let is_too_large = self.small_mtu.contains(&to) && bytes.len() > 4096;
+                if !self.cut.contains(&to) && !is_too_large {
                     self.delivered.entry(to).or_default().push(bytes.clone());
                     self.step(to, ReplicaEvent::Message(bytes));
                 }

@@ -402,7 +402,7 @@ fn members_reply(status: &RaftStatus, replicas: &[ReplicaInfo], me: ReplicaId) -
             active: info.id == me || peer.is_some_and(|peer| peer.active),
             matched: matched.0,
             lag: status.committed.0.saturating_sub(matched.0),
-            resyncing: peer.is_some_and(|peer| peer.snapshot || peer.replaying),
+            resyncing: peer.is_some_and(|peer| peer.snapshot || (peer.replaying && !peer.stalled)),
             stalled: peer.is_some_and(|peer| peer.stalled),
         }
     };
@@ -412,5 +412,27 @@ fn members_reply(status: &RaftStatus, replicas: &[ReplicaInfo], me: ReplicaId) -
         leader: status.leader.map_or(0, ReplicaId::get),
         committed: status.committed.0,
         members: members.map(member).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_model::ReplicaAddresses;
+
+    use super::*;
+    use crate::members::admin_service::status_at;
+
+    // Goal: health reports no stall of a member that is resyncing.
+    #[test]
+    fn a_stalled_replay_is_not_reported_as_a_resync() {
+        let mut status = status_at(100, &[(2, 10, true, false)]);
+        let (node, addresses) = ("b".parse().unwrap(), ReplicaAddresses::default());
+        let replicas = [ReplicaInfo { id: status.peers[0].replica, node, directory: 1, addresses }];
+        status.peers[0].replaying = true;
+        for stalled in [false, true] {
+            status.peers[0].stalled = stalled;
+            let reply = members_reply(&status, &replicas, status.leader.unwrap());
+            assert_eq!(reply.members[0].resyncing, !stalled);
+        }
     }
 }

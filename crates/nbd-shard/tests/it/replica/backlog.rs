@@ -198,6 +198,17 @@ fn a_member_without_space_for_the_new_data_gets_a_resync() {
 }
 
 #[test]
+fn a_stalled_replay_ends_the_backlog_like_an_absence() {
+    let mut shard = Shard::with_backlog();
+    shard.cluster.small_mtu = std::mem::take(&mut shard.cluster.cut);
+    // A stall is noticed after 5 s, and a replay may pause for 10 s.
+    shard.cluster.run(650);
+    shard.assert_backlogs(3 * MIB..=5 * MIB);
+    shard.write(FULL);
+    shard.assert_needs_resync();
+}
+
+#[test]
 fn a_start_deletes_the_backlog() {
     let mut shard = Shard::with_backlog();
     let disk = &shard.cluster.nodes[1].disk;
