@@ -75,6 +75,12 @@ impl Backlog {
         self.pool.state.lock().files(self.id).bytes_above(index)
     }
 
+    /// The highest entry that was deleted for lack of space.
+    #[must_use]
+    pub fn evicted(&self) -> LogIndex {
+        self.pool.state.lock().files(self.id).evicted
+    }
+
     /// Whether the node has space for backlogs.
     #[must_use]
     pub fn is_available(&self) -> bool {
@@ -223,7 +229,7 @@ impl PoolState {
         }
         self.released.pop().or_else(|| {
             let largest = self.backlogs.values_mut().max_by_key(|files| files.bytes())?;
-            largest.pop_through(LogIndex(u64::MAX))
+            largest.evict()
         })
     }
 }

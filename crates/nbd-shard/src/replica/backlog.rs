@@ -156,6 +156,8 @@ impl<R> ShardReplica<R> {
     pub(super) fn update_need(&mut self, now: Timestamp) {
         let is_enabled = self.retention_bytes > 0 && self.backlog.files.is_available();
         self.backlog.computed_at = self.writer.applied();
+        // The log may still have evicted entries, but a second save would not fit either.
+        self.backlog.floor = self.backlog.floor.max(self.backlog.files.evicted());
         if self.leads() {
             self.backlog.needed_above = if is_enabled { self.oldest_need(now) } else { None };
             self.group.announce_needed(self.backlog.needed_above);

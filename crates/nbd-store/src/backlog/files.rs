@@ -13,6 +13,8 @@ pub(super) struct FileList {
     files: VecDeque<BacklogFile>,
     /// The bytes that the list has ever got.
     total: u64,
+    /// The highest entry that [`Self::evict`] has removed.
+    pub(super) evicted: LogIndex,
 }
 
 #[derive(Debug)]
@@ -76,6 +78,13 @@ impl FileList {
         }
         self.total += bytes;
         true
+    }
+
+    /// Removes the oldest file, although a member may need it.
+    pub(super) fn evict(&mut self) -> Option<BacklogFile> {
+        let file = self.files.pop_front()?;
+        self.evicted = self.evicted.max(file.last());
+        Some(file)
     }
 
     /// Removes the oldest file, unless it has an entry above `index`.

@@ -22,6 +22,7 @@ struct Shard {
     seq: u32,
     /// Where the written part of the volume begins.
     start: u64,
+    writes_per_checkpoint: u32,
 }
 
 impl Shard {
@@ -34,7 +35,7 @@ impl Shard {
         let owner = Owner { node: 1, incarnation: 1 };
         let open = command::encode_open_session(SessionId(7), Epoch(1), volume, owner);
         cluster.propose(0, vec![(open, 1001)]);
-        let mut shard = Self { cluster, volume, seq: 0, start: 0 };
+        let mut shard = Self { cluster, volume, seq: 0, start: 0, writes_per_checkpoint: 10 };
         shard.write(FULL);
         assert_eq!(shard.backlog_bytes(), [0; 3], "a healthy shard has no backlog");
         shard
@@ -62,7 +63,7 @@ impl Shard {
             cluster.run(4);
             let answer = &cluster.nodes[leader].answers[&seq];
             assert!(!matches!(answer, ReplicaReply::Outcome(Outcome::Rejected(_))), "{answer:?}");
-            if seq.is_multiple_of(10) {
+            if seq.is_multiple_of(self.writes_per_checkpoint) {
                 self.checkpoint();
             }
         }
@@ -205,6 +206,18 @@ fn a_stalled_replay_ends_the_backlog_like_an_absence() {
     shard.cluster.run(650);
     shard.assert_backlogs(3 * MIB..=5 * MIB);
     shard.write(FULL);
+    shard.assert_needs_resync();
+}
+
+// Goal: saves and evictions must not alternate without end while the log has the entries.
+#[test]
+fn evicted_entries_are_not_saved_again() {
+    let mut shard = Shard::new(2 * MIB);
+    shard.cluster.cut.insert(2);
+    shard.writes_per_checkpoint = u32::MAX;
+    shard.write(40);
+    assert_eq!(shard.cluster.nodes[0].replica.backlog().span(), None);
+    shard.checkpoint();
     shard.assert_needs_resync();
 }
 
