@@ -107,6 +107,10 @@ impl BacklogState {
         // A resync can free space first. A replay needs it even for data that was deleted later.
         let growth = self.data_range.1.saturating_sub(self.data_range.0);
         let fits = self.free_bytes.get(&peer.replica).is_none_or(|free| *free > growth);
+        if !fits && self.saved_through(peer.matched) > peer.matched {
+            // Raft would also send it the entries that are kept for another member.
+            self.floor = self.floor.max(peer.matched.next());
+        }
         (fits && !peer.snapshot).then_some(matched)
     }
 

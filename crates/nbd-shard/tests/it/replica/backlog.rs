@@ -15,7 +15,7 @@ const WRITE_BYTES: usize = 100 << 10;
 /// The writes that fill the volume: 6 MiB.
 const FULL: u32 = 60;
 
-/// Three replicas that retain 256 KiB of log, and have a full volume.
+/// Replicas that retain 256 KiB of log, and have a full volume.
 struct Shard {
     cluster: Cluster,
     volume: VolumeId,
@@ -27,7 +27,11 @@ struct Shard {
 
 impl Shard {
     fn new(backlog_bytes_max: u64) -> Self {
-        let mut cluster = Cluster::with_leader(3, MIB / 4);
+        Self::with_replicas(3, backlog_bytes_max)
+    }
+
+    fn with_replicas(replicas: usize, backlog_bytes_max: u64) -> Self {
+        let mut cluster = Cluster::with_leader(replicas, MIB / 4);
         cluster.nodes.iter().for_each(|node| node.space.set_backlog_bytes_max(backlog_bytes_max));
         cluster.propose(0, vec![(command::encode_create_volume("v", 1 << 30, "").unwrap(), 1000)]);
         cluster.settle();
@@ -70,7 +74,7 @@ impl Shard {
     }
 
     fn checkpoint(&mut self) {
-        for at in 0..3 {
+        for at in 0..self.cluster.nodes.len() {
             self.cluster.checkpoint(at);
             self.cluster.nodes[at].space.limit_backlogs().unwrap();
         }
@@ -217,6 +221,16 @@ fn evicted_entries_are_not_saved_again() {
     shard.writes_per_checkpoint = u32::MAX;
     shard.write(40);
     assert_eq!(shard.cluster.nodes[0].replica.backlog().span(), None);
+    shard.checkpoint();
+    shard.assert_needs_resync();
+}
+
+#[test]
+fn a_member_without_space_does_not_replay_the_backlog_of_another() {
+    let mut shard = Shard::with_replicas(5, u64::MAX);
+    shard.cluster.cut.extend([2, 3]);
+    shard.write(40);
+    shard.cluster.nodes[0].replica.set_free_bytes(ReplicaId::new(3).unwrap(), 0);
     shard.checkpoint();
     shard.assert_needs_resync();
 }
