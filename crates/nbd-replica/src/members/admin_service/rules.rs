@@ -218,9 +218,12 @@ pub(crate) fn removal(
     Ok(RemovalStep::Remove)
 }
 
-/// The other voters that are alive and need no snapshot.
+/// The other voters that are alive, and need neither a snapshot nor a backlog.
 fn live_voters(status: &RaftStatus) -> impl Iterator<Item = &PeerStatus> {
-    status.peers.iter().filter(|peer| peer.active && !peer.learner && !peer.snapshot)
+    status
+        .peers
+        .iter()
+        .filter(|peer| peer.active && !peer.learner && !peer.snapshot && !peer.replaying)
 }
 
 /// Chooses the live voter with the longest log, excluding the leader. An avoided voter is the last
@@ -373,6 +376,13 @@ pub(crate) mod tests {
 
     fn three() -> Vec<ReplicaInfo> {
         vec![info(1, "a", 10), info(2, "b", 20), info(3, "c", 30)]
+    }
+
+    #[test]
+    fn a_replaying_voter_is_no_successor() {
+        let mut leader = status(&[(2, 100, true, false), (3, 10, true, false)]);
+        leader.peers[1].replaying = true;
+        assert_eq!(successor(&leader, &BTreeSet::from([id(2)])), Ok(id(2)));
     }
 
     #[test]
