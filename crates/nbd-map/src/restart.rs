@@ -12,7 +12,7 @@ use tracing::info;
 /// is known to have a supervisor that starts it again.
 #[must_use]
 pub fn runs_on(machine: &NodeName) -> bool {
-    std::env::var("NBD_MACHINE").is_ok_and(|own| own == machine.as_str())
+    std::env::var("NBD_SETUP_MACHINE").is_ok_and(|own| own == machine.as_str())
 }
 
 /// The instance of a control API: a random number that lasts as long as the process.

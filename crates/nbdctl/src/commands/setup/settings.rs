@@ -62,7 +62,7 @@ pub(super) fn write_services(
         ("NBD_JOIN", own_first(Some(grpc), &progress.nodes).join(",")),
         ("NBD_CLUSTER", progress.cluster.clone()),
         ("NBD_CLUSTER_ID", progress.cluster_id.clone().context("the cluster has no ID")?),
-        ("NBD_MACHINE", machine.name.clone()),
+        ("NBD_SETUP_MACHINE", machine.name.clone()),
         // The page /sessions is open, although all clients need a certificate.
         ("NBD_HIDE_VOLUME_NAMES", "true".to_owned()),
     ];

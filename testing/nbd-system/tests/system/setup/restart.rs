@@ -1,6 +1,7 @@
 //! `nbdctl cluster restart`, and the settings that `nbdctl cluster set` changes without a restart.
 
 use std::process::Command;
+use std::time::Duration;
 
 use nbd_testkit::{Target, require_tools, wait_until};
 use nbd_tls::Tls;
@@ -63,6 +64,18 @@ fn the_open_page_of_a_machine_names_no_volume() {
     curl.arg(format!("https://127.0.0.1:{}/sessions", a.other_ports[0]));
     let page = String::from_utf8(exits(&mut curl, 0).0).unwrap();
     assert!(page.contains(r#""export":null"#) && !page.contains("payroll"), "{page}");
+}
+
+#[test]
+fn a_client_recognises_the_load_balancer_of_its_machine() {
+    let root = tempfile::tempdir().unwrap();
+    let a = Machine::init(root.path(), "a");
+    a.run(&["volume", "create", "db", "--size=1MiB"]);
+    let (server, tls) = (format!("127.0.0.1:{}", a.nbd), root_tls(&a));
+    let export = "db".parse().unwrap();
+    let describe = nbd_client::describe(&server, Some(&tls), &export, Duration::from_secs(60));
+    let described = tokio::runtime::Runtime::new().unwrap().block_on(describe).unwrap();
+    assert_eq!(described.locality.unwrap().machine, nbd_service::machine::id());
 }
 
 mod long {
