@@ -18,7 +18,11 @@ is, which can mix old and new data. A running copy fails.";
 pub(super) fn run(mut context: CommandContext, name: &str, yes: bool) -> Result<(), Failure> {
     let (mut reply, shown) = (context.client.send(&requests::volume(name))?, human::name(name));
     match reply.value()?.fill {
-        None => {}
+        None => {
+            return context.out.print_response(&reply, |_, _| {
+                format!("{shown} has no unfinished restore, import or copy; nothing was changed\n")
+            });
+        }
         Some(fill) if fill.kind == FillKind::Standby => {
             return Err(Failure::new(CONFLICT, format!("{shown} is a standby"))
                 .hint("`nbdctl volume promote` makes it an ordinary volume"));

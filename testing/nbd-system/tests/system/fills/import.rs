@@ -92,9 +92,8 @@ fn a_release_accepts_the_content_and_ends_the_copy() {
     let import = site.command("import image db --overwrite");
     let import = site.pause_after_fill(import);
     site.assert_unfinished();
-    for _ in 0..2 {
-        site.run("volume release db", 0, "admits clients");
-    }
+    site.run("volume release db", 0, "admits clients");
+    site.run("volume release db", 0, "nothing was changed");
     assert_eq!(import.finish().0, 3);
     assert!(site.read("ro") == before);
 }
