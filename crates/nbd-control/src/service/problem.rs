@@ -56,7 +56,10 @@ impl ErrorResponse {
     pub(crate) fn without_force(mut self) -> Self {
         if self.0.kind == ProblemType::VolumeAttached {
             self.0.errors.clear();
-            self.0.detail += ": detach them first";
+            // A disconnected writer cannot be detached, and its refusal names another remedy.
+            if !self.0.detail.contains("volume fence") {
+                self.0.detail += ": detach them first";
+            }
         }
         self
     }
@@ -222,5 +225,20 @@ pub(crate) fn shortened(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_attached_clients_get_the_advice_to_detach() {
+        let detail = |text: &str| {
+            ErrorResponse::new(ProblemType::VolumeAttached, text).without_force().0.detail
+        };
+        assert_eq!(detail("2 sessions of clients"), "2 sessions of clients: detach them first");
+        let held = "end its right with `nbdctl volume fence`";
+        assert_eq!(detail(held), held);
     }
 }
