@@ -85,5 +85,6 @@ fn row(_: &Output, repository: &Repository) -> Vec<Cell> {
         [] => Cell::new("none", Style::Bad),
         names => human::visible(&names.join(",")).into(),
     };
-    vec![human::name(name).into(), human::visible(location).into(), reached_by]
+    let location = if location.is_empty() { Cell::none() } else { human::visible(location).into() };
+    vec![human::name(name).into(), location, reached_by]
 }

@@ -58,6 +58,7 @@ fn a_project_restores_only_its_own_backups_within_its_quota() {
         admin.run("project set shop --quota 2MiB");
 
         assert_eq!(shop.column("repo list", "location"), [""]);
+        shop.prints("repo list", 0, "offsite  -  ");
         assert_eq!(shop.column("repo backups offsite", "volume"), ["shop/db"]);
         assert!(shop.column("repo backups offsite billing/db", "id").is_empty());
         shop.exits(&format!("operation show {}", text(&run["id"])), 2);
