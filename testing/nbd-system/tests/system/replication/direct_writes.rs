@@ -1,7 +1,7 @@
 //! Large writes go to the data file once, and the log gives their slots back.
 
 use nbd_proto::{Command, NbdError};
-use nbd_testkit::{Cluster, NbdClient, tools, wait_until};
+use nbd_testkit::{Cluster, ClusterBuilder, NbdClient, tools, wait_until};
 
 use crate::replication::repair::{corrupt_reads, flip_byte};
 use crate::replication::shared_disk::{self, take_all_space};
@@ -13,8 +13,8 @@ fn metric(cluster: &Cluster, name: &str) -> [f64; 3] {
 }
 
 /// Starts a cluster in which each log has a reserve of slots.
-fn start() -> (Cluster, NbdClient) {
-    let mut cluster = builder().start();
+fn start(builder: ClusterBuilder) -> (Cluster, NbdClient) {
+    let mut cluster = builder.start();
     cluster.wait_until_serving();
     let mut client = cluster.at(cluster.wait_leader()).connect("volume").unwrap();
     wait_until("the logs to get slots", || {
@@ -91,7 +91,7 @@ fn direct_writes_survive_a_kill_on_a_disk_that_another_program_has_filled() {
 
 #[test]
 fn a_follower_gets_direct_writes_from_logs_that_were_killed() {
-    let (mut cluster, mut client) = start();
+    let (mut cluster, mut client) = start(builder());
     let away = cluster.followers()[0];
     cluster.at_mut(away).kill_9();
     fill(&mut client, 0, 3 * MIB, 1);
@@ -108,7 +108,7 @@ mod long {
 
     #[test]
     fn a_damaged_slot_of_the_log_is_repaired_and_an_idle_log_keeps_no_slot() {
-        let (cluster, mut client) = start();
+        let (cluster, mut client) = start(builder());
         // The later writes push the first one out of the log's cache.
         fill(&mut client, MIB, 6 * MIB, 3);
         let leader = cluster.at(cluster.wait_leader());
@@ -133,7 +133,8 @@ mod long {
     // Bug: an uncommitted entry kept the slots of its segment, and of all later segments.
     #[test]
     fn a_node_without_a_majority_gets_its_slots_back() {
-        let (mut cluster, mut client) = start();
+        // With a backlog, the node keeps the slots if a follower has missed the last write.
+        let (mut cluster, mut client) = start(builder().argument("--backlog-bytes-max=0"));
         let (leader, followers) = (cluster.wait_leader(), cluster.followers());
         fill(&mut client, 0, MIB, 1);
         followers.iter().for_each(|at| cluster.at_mut(*at).kill_9());
