@@ -14,7 +14,7 @@ pub fn set_option(settings: &mut VolumeSettings, name: &str, value: &str) -> Res
     match name {
         "snapshots" => settings.snapshot_schedule = Some(value.to_owned()),
         "iops" => settings.iops_limit = Some(value.parse().map_err(|_| "use a whole number")?),
-        "bandwidth" => settings.bandwidth_limit = Some(parse_bandwidth(value)?),
+        "bandwidth" => settings.bandwidth_limit = Some(parse_stored_bandwidth(value)?),
         _ => return Err("a volume has no such setting".to_owned()),
     }
     Ok(())
@@ -29,6 +29,11 @@ pub fn parse_bandwidth(text: &str) -> Result<u64, String> {
     if ["kb/s", "Kb/s", "Mb/s", "Gb/s"].iter().any(|unit| text.ends_with(unit)) {
         return Err(format!("{text:?} counts bits: divide by 8, and write bytes as in 100MB/s"));
     }
+    parse_stored_bandwidth(text)
+}
+
+/// Reads `Mb/s` as megabytes, as earlier releases did, because a storage class cannot be changed.
+fn parse_stored_bandwidth(text: &str) -> Result<u64, String> {
     let size = text.strip_suffix("/s").unwrap_or(text).parse::<ByteSize>();
     size.map(ByteSize::bytes).map_err(|error| error.to_string())
 }
@@ -57,6 +62,13 @@ mod tests {
             assert!(set_option(&mut settings, name, value).is_err(), "{name}={value}");
         }
         assert_eq!(settings, VolumeSettings::default());
+    }
+
+    #[test]
+    fn the_option_of_a_driver_counts_bytes_in_any_case() {
+        let mut settings = VolumeSettings::default();
+        set_option(&mut settings, "bandwidth", "100Mb/s").unwrap();
+        assert_eq!(settings.bandwidth_limit, Some(100_000_000));
     }
 
     #[test]
