@@ -121,8 +121,9 @@ impl LogFetcher {
 }
 
 /// Whether the leader has a majority that waits for no replay.
-fn commits_without_replays(leader: &RaftStatus) -> bool {
-    let follows = |it: &&PeerStatus| it.active && !(it.learner || it.snapshot || it.replaying);
+pub(super) fn commits_without_replays(leader: &RaftStatus) -> bool {
+    let follows =
+        |it: &&PeerStatus| it.active && !(it.learner || it.snapshot || it.replaying || it.stalled);
     1 + leader.peers.iter().filter(follows).count() >= leader.membership.majority()
 }
 

@@ -264,3 +264,16 @@ fn a_slow_replay_limits_writes_until_its_end_unless_it_is_optional() {
         assert_eq!(limit(&throttle), None);
     }
 }
+
+// Goal: a replay has no rate limit while clients wait for it.
+#[test]
+fn a_stalled_voter_makes_the_majority_wait_for_a_replay() {
+    let mut status = leader(200, true);
+    status.membership = Membership::new([id(1), id(2), id(3)], []).unwrap();
+    let voter = PeerStatus { learner: false, ..status.peers[0] };
+    for stalled in [false, true] {
+        let other = PeerStatus { replica: id(3), stalled, ..voter };
+        status.peers = vec![PeerStatus { replaying: true, ..voter }, other];
+        assert_eq!(crate::group::fetch::commits_without_replays(&status), !stalled);
+    }
+}
