@@ -67,11 +67,11 @@ cases! {
         partial_read_restarted: "sessions", 6;
         payload_unverified: "payloads", 1;
         persisted_without_payload: "elections", 1;
-        read_beside_write: "followers", 16;
+        read_beside_write: "followers", 10;
         references_forgotten: "direct", 2;
         replay_reordered: "sessions", 3;
         replay_without_resume: "sessions", 3;
-        resync_serves: "followers", 18;
+        resync_serves: "followers", 27;
         shrunk_bytes_kept: "volumes", 1;
         slot_reused_early: "checkpoints", 1;
         source_resumes: "hosts", 1;
