@@ -11,8 +11,8 @@ use nbd_control::{Role, TokenFileError, create_token};
 use crate::api::{ApiFlags, ListScope, is_enrolled, requests};
 use crate::commands::shard::optional;
 use crate::failure::Failure;
-use crate::output::{Column, CommandContext};
-use crate::{human, revocation};
+use crate::output::{Column, CommandContext, print_warnings};
+use crate::{human, revocation, shell};
 
 pub(crate) const HELP: &str = "\
 Examples:
@@ -112,7 +112,22 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
 }
 
 fn remove(mut context: CommandContext, name: &str) -> Result<(), Failure> {
+    // Asked first, because callers may remove their own token.
+    let issued = context.client.ask(&requests::list_certificates());
     let reply = revocation::send(&context.client, &requests::delete_token(name))?;
+    let mut certificates = issued.iter().flat_map(|it| &it.certificates);
+    if certificates.any(|it| {
+        it.name == name
+            && it.revoked_at.is_none()
+            && it.expires_at > context.out.now
+            && matches!(it.role.as_str(), "admin" | "client")
+    }) {
+        print_warnings(&[format!(
+            "the certificate {} still attaches volumes; to end that access, run `{}`",
+            human::name(name),
+            shell::nbdctl("ca revoke", &[name])
+        )]);
+    }
     context.out.print_response(&reply, |_, _| format!("token {} removed\n", human::name(name)))
 }
 

@@ -133,6 +133,8 @@ fn an_invitation_gives_only_what_it_names() {
     ] {
         exits(&mut admin.nbdctl(&Vec::from_iter(line.split(' '))), 5);
     }
+    let (_, errors) = exits(&mut a.nbdctl(&["token", "rm", "ann"]), 0);
+    assert!(errors.contains("ca revoke ann"), "{errors}");
 }
 
 #[test]
