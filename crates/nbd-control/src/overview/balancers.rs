@@ -23,7 +23,7 @@ impl Overview {
     }
 
     /// `init` and `join` name a load balancer after its node, so both leave together.
-    fn has_left(&self, name: &str) -> bool {
+    pub(super) fn has_left(&self, name: &str) -> bool {
         let map = self.map.as_deref().filter(|map| map.access.is_some());
         map.is_some_and(|map| name.parse::<NodeName>().is_ok_and(|node| map.is_removed(&node)))
     }

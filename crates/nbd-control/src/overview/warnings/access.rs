@@ -54,6 +54,8 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
                     Some(true) => "start it, or check its log and the firewall".to_owned(),
                     // Health already names a machine that is down.
                     Some(false) => continue,
+                    // The access record follows a removal a moment later.
+                    None if overview.has_left(machine) => continue,
                     None => format!(
                         "the machine has no node either: repeat `nbdctl join` there, or run \
                          `nbdctl ca revoke {machine}`"
