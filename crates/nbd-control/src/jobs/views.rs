@@ -71,7 +71,7 @@ pub(super) fn operation(api: &Api, job: &StoredJob, number: u64, state: RunState
         (RunState::Done, ..) => format!("job {name} has backed up its volumes"),
         (RunState::Failed, ..) => format!("job {name} has failed: see `nbdctl events`"),
         (.., None) => format!("job {name} waits for a control API that can run it"),
-        (RunState::Requested, ..) => format!("job {name} starts once its earlier work has ended"),
+        (RunState::Requested, ..) => format!("job {name} is queued to run"),
         (RunState::Running, _, Some(runner)) => {
             match note.as_ref().map_or(0, |note| note.read_bytes) {
                 0 => format!("{runner} runs job {name}"),

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Subcommand};
+use nbd_api::FillKind;
 use nbd_api::job::{Job, JobRun, JobSettings};
 use nbd_service::HumanDuration;
 
-use crate::api::{ApiFlags, requests};
+use crate::api::{ApiFlags, ListScope, requests};
 use crate::commands::operation;
 use crate::commands::shard::optional;
 use crate::copying::parse_keep_deleted;
@@ -128,6 +129,8 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::List => list(context),
         Command::Run { job, wait } => {
             let started = context.client.send(&requests::run_job(&job))?;
+            // The run is requested, so a failed search must not fail the command.
+            print_warnings(&skip_warnings(&context, &job).unwrap_or_default());
             operation::report_started(&mut context, &started, wait)
         }
         Command::Rm { job } => {
@@ -136,6 +139,19 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             context.out.print_message(&format!("job {name} removed; its backups stay"))
         }
     }
+}
+
+/// Names the unfinished volumes that a run skips. A group skips none, but fails.
+fn skip_warnings(context: &CommandContext, name: &str) -> Result<Vec<String>, Failure> {
+    let jobs = context.client.collect(&requests::jobs(), ListScope::Unpaged)?.items;
+    let job = jobs.iter().map(|job| &job.settings).find(|it| it.name == name && !it.together);
+    let Some(job) = job else { return Ok(Vec::new()) };
+    let list =
+        job.labels.iter().fold(requests::volumes(), |list, (key, value)| list.labelled(key, value));
+    let mut volumes = context.client.collect(&list, ListScope::All)?.items;
+    volumes.retain(|it| it.fill.as_ref().is_some_and(|fill| fill.kind != FillKind::Standby));
+    let reason = "is skipped while its import, copy or restore is unfinished";
+    Ok(volumes.iter().map(|it| format!("{} {reason}", human::name(&it.name))).collect())
 }
 
 fn add(mut context: CommandContext, args: AddArgs) -> Result<(), Failure> {

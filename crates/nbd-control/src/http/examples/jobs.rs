@@ -30,7 +30,7 @@ pub(super) fn examples() -> [Example; 4] {
             id: "backup-nightly-7".into(),
             kind: OperationKind::Backup,
             state: OperationState::Running,
-            message: "job nightly starts once its earlier work has ended".into(),
+            message: "job nightly is queued to run".into(),
             shard: None,
             node: None,
             progress: None,

@@ -110,6 +110,9 @@ fn assert_newer_writes_stay(meanwhile: impl FnOnce(&Shell, &ServerProcess, &Valu
     let shell = shell.at(&idle);
     shell.run("volume set slow --bandwidth 0");
     let interrupted = shell.json("volume show slow");
+    shell.run("job add nightly --repo offsite --every 7d");
+    shell.prints("job run nightly", 0, "slow is skipped");
+    shell.run("job rm nightly");
     shell.import("newer", 16, "slow --overwrite");
     meanwhile(&shell, &idle, &interrupted["fill"]);
     site.control.start();
