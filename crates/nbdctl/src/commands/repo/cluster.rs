@@ -7,8 +7,8 @@ use nbd_api::repository::Repository;
 use super::add;
 use crate::api::{ApiFlags, ListScope, requests};
 use crate::failure::Failure;
-use crate::human;
-use crate::output::{Cell, Column, CommandContext, Output, Style};
+use crate::output::{Cell, Column, CommandContext, Output, Style, print_warnings};
+use crate::{human, shell};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -45,16 +45,30 @@ pub(super) fn run(command: &Command, api_flags: &ApiFlags) -> Result<(), Failure
             columns("VOLUME", "LAST-BACKUP"),
             |out, it| backup_row(out, &it.volume, it.last_backup, it.size),
         ),
-        Command::Backups { repo_name, volume: Some(volume) } => context.list(
-            &requests::backups(repo_name, volume),
-            ListScope::All,
-            columns("ID", "TIME").into_iter().chain([Column::left("GROUP")]).collect(),
-            |out, it| {
-                let mut row = backup_row(out, &it.id, it.taken, it.size);
-                row.push(it.group.as_deref().map_or_else(Cell::none, |id| human::name(id).into()));
-                row
-            },
-        ),
+        Command::Backups { repo_name, volume: Some(volume) } => {
+            let is_empty = std::cell::Cell::new(!context.out.is_json());
+            context.list(
+                &requests::backups(repo_name, volume),
+                ListScope::All,
+                columns("ID", "TIME").into_iter().chain([Column::left("GROUP")]).collect(),
+                |out, it| {
+                    is_empty.set(false);
+                    let mut row = backup_row(out, &it.id, it.taken, it.size);
+                    row.push(
+                        it.group.as_deref().map_or_else(Cell::none, |id| human::name(id).into()),
+                    );
+                    row
+                },
+            )?;
+            if is_empty.get() {
+                print_warnings(&[format!(
+                    "{} has no backup in this repository; `{}` lists the volumes",
+                    human::name(volume),
+                    shell::nbdctl("repo backups", &[repo_name])
+                )]);
+            }
+            Ok(())
+        }
         Command::Remove { repo_name } => {
             context.client.send(&requests::remove_repository(repo_name))?;
             let name = human::name(repo_name);

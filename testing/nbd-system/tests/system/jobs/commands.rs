@@ -29,6 +29,7 @@ fn a_job_keeps_the_chosen_backups_and_each_restores_equal() {
     assert_eq!(shell.column("repo backups offsite", "volume"), ["db"]);
     let ids = shell.column("repo backups offsite db", "id");
     assert_eq!(ids.len(), 2);
+    shell.prints("repo backups offsite typo", 0, "typo has no backup");
 
     shell.assert_restores("copy", "wednesday");
     let older = format!("volume restore db --repo offsite --at {} --wait", ids[1]);
