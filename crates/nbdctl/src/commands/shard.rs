@@ -12,7 +12,7 @@ use nbd_service::HostPort;
 
 use crate::api::{ApiFlags, ListScope, requests};
 use crate::commands::operation;
-use crate::failure::{CONFLICT, FAILED, Failure, UNAVAILABLE};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, Style, terminal};
 
@@ -201,6 +201,9 @@ fn give_up(mut context: CommandContext, mut shards: Vec<u32>, yes: bool) -> Resu
     // The others need shard 0, and a shard's number is above that of its parent.
     shards.sort_unstable();
     shards.dedup();
+    if !yes {
+        check_leaderless(&context, &shards)?;
+    }
     let numbers = Vec::from_iter(shards.iter().map(u32::to_string)).join(" and ");
     if !yes && !io::stdin().is_terminal() {
         let hint = format!("add --yes to give up the volumes of shard {numbers}");
@@ -221,6 +224,24 @@ fn give_up(mut context: CommandContext, mut shards: Vec<u32>, yes: bool) -> Resu
         context.out.print_response(&response, |_, _: &Shard| {
             format!("shard {shard} begins empty: restore its volumes with `nbdctl restore`\n")
         })?;
+    }
+    Ok(())
+}
+
+/// Spares the user a confirmation that the cluster would refuse.
+fn check_leaderless(context: &CommandContext, shards: &[u32]) -> Result<(), Failure> {
+    for &shard in shards {
+        match context.client.ask(&requests::shard(shard)) {
+            Ok(found) if found.leader.is_some() => {
+                let message = format!("cannot give up shard {shard}: it has a leader");
+                return Err(Failure::new(CONFLICT, message));
+            }
+            Err(failure) if [NOT_ALLOWED, NOT_FOUND].contains(&failure.code()) => {
+                return Err(failure);
+            }
+            // A lost shard does not answer.
+            _ => {}
+        }
     }
     Ok(())
 }

@@ -152,6 +152,7 @@ mod long {
             });
             let (balancer, give_up) = (cluster.balancer(), format!("shard give-up {lost} --yes"));
             assert_shows(&operator.run(&give_up, 3), &["it has a leader"]);
+            assert_shows(&operator.run(&format!("shard give-up {lost}"), 3), &["it has a leader"]);
             for &index in nodes {
                 cluster.at_mut(index).kill_9();
                 if index == 0 {
