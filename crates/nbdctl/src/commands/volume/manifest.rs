@@ -96,11 +96,7 @@ pub(super) fn run(mut context: CommandContext, args: &Args) -> Result<(), Failur
     let found = context.client.ask(&requests::volume_details(&args.name))?;
     check_usable(&found.volume)?;
     let labels = gather(&context, &found, args)?;
-    let claim = Claim::parse(&labels)?;
-    if labels.contains_key(ENCRYPTION_LABEL) && args.secret.is_none() {
-        let volume = human::name(&args.name);
-        return Err(Failure::usage(format!("{volume} is encrypted: add --secret")));
-    }
+    let claim = Claim::parse(&labels, args.secret.is_some())?;
     let is_new = |label: &str| labels.get(label) != found.volume.labels.get(label);
     if is_new(NAMESPACE_LABEL) || is_new(CLAIM_LABEL) {
         check_new_claim(&found, args.save)?;
@@ -188,30 +184,33 @@ fn check_new_claim(found: &VolumeDetails, is_saved: bool) -> Result<(), Failure>
 }
 
 impl<'a> Claim<'a> {
-    fn parse(labels: &'a Labels) -> Result<Self, Failure> {
+    fn parse(labels: &'a Labels, has_secret: bool) -> Result<Self, Failure> {
         let text =
             |label: &str, default: &'a str| labels.get(label).map_or(default, String::as_str);
-        let lacks = |label: &str, flag: &str| {
-            Failure::usage(format!("the volume has no valid label {label}: add {flag}"))
-        };
-        let name = object_name(text(CLAIM_LABEL, "")).map_err(|_| lacks(CLAIM_LABEL, "--claim"))?;
-        let namespace = namespace(text(NAMESPACE_LABEL, ""))
-            .map_err(|_| lacks(NAMESPACE_LABEL, "--namespace"))?;
-        let class = object_name(text(CLASS_LABEL, "cinderblock"))
-            .map_err(|_| lacks(CLASS_LABEL, "--class"))?;
-        let file_system = match text(FILE_SYSTEM_LABEL, "") {
-            NO_FILE_SYSTEM => None,
-            known if FILE_SYSTEMS.contains(&known) => Some(known),
-            _ => return Err(lacks(FILE_SYSTEM_LABEL, "--file-system")),
-        };
+        let name = text(CLAIM_LABEL, "").to_owned();
+        let space = text(NAMESPACE_LABEL, "").to_owned();
+        let class = text(CLASS_LABEL, "cinderblock").to_owned();
+        let file_system = text(FILE_SYSTEM_LABEL, "");
         let access_modes = Vec::from_iter(text(ACCESS_MODES_LABEL, "ReadWriteOnce").split(' '));
-        if !access_modes.iter().all(|mode| ACCESS_MODES.contains(mode)) {
-            return Err(lacks(ACCESS_MODES_LABEL, "--access-mode"));
+        let checks = [
+            ("--claim", object_name(&name).is_ok()),
+            ("--namespace", namespace(&space).is_ok()),
+            ("--class", object_name(&class).is_ok()),
+            ("--file-system", FILE_SYSTEMS.contains(&file_system)),
+            ("--access-mode", access_modes.iter().all(|mode| ACCESS_MODES.contains(mode))),
+            ("--secret for its encryption", has_secret || !labels.contains_key(ENCRYPTION_LABEL)),
+        ];
+        let missing = checks.into_iter().filter_map(|(flag, is_valid)| (!is_valid).then_some(flag));
+        let flags = Vec::from_iter(missing).join(", ");
+        if !flags.is_empty() {
+            let message = format!("the volume's labels are not enough for a claim: add {flags}");
+            return Err(Failure::usage(message));
         }
+        let file_system = (file_system != NO_FILE_SYSTEM).then_some(file_system);
         if file_system.is_some() && access_modes.contains(&MANY_WRITERS) {
             return Err(Failure::usage("ReadWriteMany needs a raw device: add --file-system none"));
         }
-        Ok(Self { namespace, name, class, access_modes, file_system, labels })
+        Ok(Self { namespace: space, name, class, access_modes, file_system, labels })
     }
 }
 

@@ -107,7 +107,7 @@ fn flags_supply_what_the_labels_lack() {
     site.run("volume create old --size 1GiB", 0);
     for (flags, code, text) in [
         ("--claim A", 64, "lowercase"),
-        ("--claim a", 64, "--namespace"),
+        ("--claim a", 64, "add --namespace, --file-system"),
         ("--claim a -n b", 64, "--file-system"),
         ("--claim a -n b --file-system xfs --access-mode ReadWriteMany", 64, "raw device"),
         ("--claim a -n b --file-system xfs", 0, "\n  storageClassName: \"cinderblock\"\n"),
