@@ -3,8 +3,9 @@
 use nbd_api::repository::RestoreVolume;
 use nbd_api::{FillKind, Operation, ProblemType, Timestamp};
 use nbd_copy::At;
+use nbd_model::ShardId;
 use nbd_model::quota::Amount;
-use nbd_rpc::v1::Event;
+use nbd_rpc::v1::{Event, ListWritersRequest};
 
 use super::operation;
 use super::record::{Restore, Restores};
@@ -92,7 +93,9 @@ async fn check_target(api: &Scope, restore: &Restore, size: u64) -> Result<(), E
         }
         found => found?,
     };
-    let volume = volume_view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
+    let volume = reply.volume.ok_or_else(|| incomplete(shard))?;
+    let is_held = reply.holder.is_some() && has_living_writer(api, shard, volume.id).await;
+    let volume = volume_view(shard, volume);
     let backup = restore.backup.to_string();
     let (kind, problem) = match &volume.fill {
         Some(fill) if fill.kind == FillKind::Restore && fill.source == backup => return Ok(()),
@@ -106,10 +109,22 @@ async fn check_target(api: &Scope, restore: &Restore, size: u64) -> Result<(), E
         None if reply.sessions > 0 => {
             (ProblemType::Conflict, "has attached clients: detach them first")
         }
+        None if is_held => (
+            ProblemType::Conflict,
+            "is held by a writer that may be reconnecting: wait for its timeout, or run \
+             `nbdctl volume fence`",
+        ),
         _ if size > volume.size => {
             return api.check_quota(name, Amount { bytes: size - volume.size, volumes: 0 }).await;
         }
         _ => return Ok(()),
     };
     Err(ErrorResponse::new(kind, format!("the volume {name:?} {problem}")))
+}
+
+/// A writer whose timeout has passed does not prevent a restore.
+async fn has_living_writer(api: &Scope, shard: ShardId, volume: u64) -> bool {
+    let request = ListWritersRequest { target: None, volume };
+    let reply = api.cluster.list_writers(shard, api.deadline().left(), request).await;
+    reply.is_ok_and(|reply| reply.writers.iter().any(|writer| writer.held && !writer.silent))
 }

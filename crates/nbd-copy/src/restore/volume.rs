@@ -104,7 +104,9 @@ pub(super) fn still_attached() -> Failure {
 /// Passes on why the cluster protects a volume. Its hints name flags that a restore lacks.
 pub(super) fn not_replaced(refusal: Failure) -> Failure {
     let message = format!("the volume was not replaced: {}", refusal.without_notes());
-    Failure::new(Conflict, message).hint(FENCE_HINT)
+    let names_fence = message.contains("volume fence");
+    let failure = Failure::new(Conflict, message);
+    if names_fence { failure } else { failure.hint(FENCE_HINT) }
 }
 
 /// The schedule that `volume` still has to get. Its own comes before that of the backup, because

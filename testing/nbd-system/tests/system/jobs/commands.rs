@@ -244,3 +244,19 @@ fn the_cluster_gets_no_repository_in_its_data_directory() {
     shell.prints("repo add local data/repo", 64, "deleted with the cluster");
     shell.add_repository("backups");
 }
+
+#[test]
+fn a_restore_onto_a_held_volume_names_the_fence_once() {
+    let (site, shell) = Site::start();
+    shell.import("old", 1, "db --create");
+    shell.add_repository("repo");
+    shell.run("backup repo");
+    shell.import("new", 1, "db --overwrite");
+    let balancer = site.cluster.balancer();
+    drop(balancer.connect(&format!("db@single:{}", "1".repeat(32))).unwrap());
+    shell.wait("volume show db", |it| it["sessions"] == 0);
+    for line in ["restore repo db", "volume restore db --repo offsite"] {
+        let text = shell.exits(&format!("{line} --overwrite"), 3);
+        assert_eq!(text.matches("volume fence").count(), 1, "{text}");
+    }
+}
