@@ -81,6 +81,8 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
 
 #[cfg(test)]
 mod tests {
+    use nbd_model::ClusterMap;
+    use nbd_model::cluster_map::MapAccess;
     use nbd_rpc::v1;
 
     use super::super::tests::{messages, overview};
@@ -116,6 +118,23 @@ mod tests {
                 "the record of certificates and tokens is over 80 % full",
             ]
         );
+    }
+
+    #[test]
+    fn the_control_api_of_a_removed_machine_may_be_silent() {
+        let mut overview = overview([None]);
+        overview.access = Some(AccessView {
+            revocation_number: 1,
+            rotation: RotationStep::None,
+            has_bundle: false,
+            is_almost_full: false,
+            machines: vec![("gone".to_owned(), Err("refused".to_owned()))],
+        });
+        assert_eq!(warnings(&overview).len(), 1);
+        let access = Some(MapAccess::default().into());
+        let removed = vec![("gone".parse().unwrap(), 1)];
+        overview.map = Some(ClusterMap { removed, access, ..<_>::default() }.into());
+        assert_eq!(warnings(&overview), []);
     }
 
     #[test]
