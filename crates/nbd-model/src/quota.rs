@@ -113,9 +113,10 @@ impl Excess {
             let s = if limit == 1 { "" } else { "s" };
             (format!("{limit} volume{s} and has {present}"), "--max-volumes COUNT")
         };
+        let remedy = if added <= limit { "delete a volume, or " } else { "" };
         format!(
-            "project {project} has a quota of {facts}: delete a volume, or ask the cluster's admin \
-             to run `nbdctl project set {project} {flag}`"
+            "project {project} has a quota of {facts}: {remedy}ask the cluster's admin to run \
+             `nbdctl project set {project} {flag}`"
         )
     }
 }
@@ -133,6 +134,14 @@ mod tests {
         assert!(quota.check(present, Amount::resize(4, 7)).is_err());
         assert!(quota.check(present, Amount::volume(1)).is_err());
         assert!(quota.check(present + present, Amount::resize(4, 3)).is_ok());
+    }
+
+    #[test]
+    fn a_refusal_advises_a_deletion_only_if_that_can_help() {
+        for (present, added, helps) in [(0, 11, false), (8, 11, false), (8, 3, true)] {
+            let excess = Excess { is_of_bytes: true, limit: 10, present, added };
+            assert_eq!(excess.describe("shop", |bytes| bytes).contains("delete"), helps);
+        }
     }
 
     #[test]
