@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use nbd_consensus::{Entry, GroupConfig, OutMessage, Role, SnapshotOffer, Timestamp};
 use nbd_log::io::{CrashStyle, MemoryDisk};
-use nbd_log::log::{LogReader, LogWriter, SegmentPool};
+use nbd_log::log::{AppendError, LogReader, LogWriter, SegmentPool};
 use nbd_model::checksum::crc32c;
 use nbd_model::{
     FormatLevel, Formation, LogIndex, Membership, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId,
@@ -160,10 +160,13 @@ impl Node {
 
     /// Makes a write durable.
     pub(crate) fn write(&mut self, write: &LogWrite) -> Persisted {
+        self.try_write(write).unwrap()
+    }
+
+    fn try_write(&mut self, write: &LogWrite) -> Result<Persisted, AppendError> {
         let records: Vec<_> = write.records(SHARD).collect();
-        let positions =
-            if records.is_empty() { Vec::new() } else { self.log.append(&records).unwrap() };
-        write.persisted(&self.log, &mut positions.into_iter())
+        let positions = if records.is_empty() { Vec::new() } else { self.log.append(&records)? };
+        Ok(write.persisted(&self.log, &mut positions.into_iter()))
     }
 
     /// The entries before the first damaged one.
@@ -307,7 +310,14 @@ impl Cluster {
         let Some((_, write)) = node.log_writes.pop_front_if(|(due, _)| *due <= tick) else {
             return false;
         };
-        let persisted = node.write(&write);
+        let persisted = match node.try_write(&write) {
+            // The service's log thread also waits for a checkpoint.
+            Err(AppendError::Full) => {
+                self.checkpoint(at);
+                self.nodes[at].write(&write)
+            }
+            written => written.unwrap(),
+        };
         self.send(at, write.acks);
         self.step(at, ReplicaEvent::Persisted(persisted));
         true

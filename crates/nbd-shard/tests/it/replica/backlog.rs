@@ -101,8 +101,10 @@ impl Shard {
         self.cluster.cut.clear();
         self.cluster.run(120);
         assert_eq!(self.cluster.nodes[at].offered, None);
-        self.checkpoint();
-        self.checkpoint();
+        // Each round deletes only some of the released files.
+        for _ in 0..3 {
+            self.checkpoint();
+        }
         let digests = |at: usize| self.cluster.nodes[at].reader.stored().digests(None, 9).unwrap();
         assert_eq!(digests(at), digests(self.cluster.leader().unwrap()));
         assert_eq!(self.backlog_bytes(), [0; 3]);
