@@ -12,8 +12,10 @@ use super::{PATH, package, wait_until};
 const COMMAND_MAX: &str = "120";
 
 /// What the installation of the package does. Small log segments spare the disk of the host.
+/// With a capacity, placement and health do not depend on how full that disk is.
 const INSTALL: &str = "sh /usr/share/cinderblock/postinst configure
-    echo NBD_LOG_SEGMENT_BYTES=4MiB > /etc/cinderblock/replica.env";
+    echo NBD_LOG_SEGMENT_BYTES=4MiB > /etc/cinderblock/replica.env
+    echo NBD_CAPACITY=4GiB >> /etc/cinderblock/replica.env";
 
 /// Counts the boots in this process, to give control groups and links unique names.
 static BOOTS: AtomicU32 = AtomicU32::new(0);

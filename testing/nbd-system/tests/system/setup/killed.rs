@@ -8,7 +8,7 @@ mod long {
 
     use nbd_testkit::{require_tools, without_settings};
 
-    use crate::setup::support::{Machine, Member as _, SMALL_LOG};
+    use crate::setup::support::{Machine, Member as _, SMALL_NODE};
 
     /// The keys, certificates and settings of a machine are more files than this.
     const WRITES_MIN: u32 = 15;
@@ -17,7 +17,7 @@ mod long {
     fn is_killed_at(write: u32, machine: &mut Machine, arguments: &[&str]) -> bool {
         let (command, mut strace) = (machine.command(arguments), without_settings("strace"));
         strace.arg("--trace=/^rename").arg(format!("--inject=/^rename:signal=KILL:when={write}"));
-        strace.arg(command.get_program()).args(command.get_args()).envs(SMALL_LOG);
+        strace.arg(command.get_program()).args(command.get_args()).envs(SMALL_NODE);
         machine.spawn(strace);
         let is_killed = !machine.serves();
         assert_eq!(is_killed, machine.errors().contains("killed by SIGKILL"));

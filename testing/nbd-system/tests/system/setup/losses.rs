@@ -8,7 +8,7 @@ mod long {
     use nbd_tls::Tls;
     use nbd_tls::files::CA_CERT;
 
-    use crate::setup::support::{Client, Machine, Member as _, SMALL_LOG, three_machines};
+    use crate::setup::support::{Client, Machine, Member as _, SMALL_NODE, three_machines};
     use crate::tls::https::flag;
     use crate::up::support::exits;
 
@@ -56,7 +56,7 @@ mod long {
         let (mut b, program) = (Machine::new(root.path(), "b"), root.path().join("nbdctl"));
         symlink(binary("nbdctl"), &program).unwrap();
         let mut command = without_settings(&program);
-        command.args(b.command(&["join", &a.token()]).get_args()).envs(SMALL_LOG);
+        command.args(b.command(&["join", &a.token()]).get_args()).envs(SMALL_NODE);
         b.spawn(command);
         b.wait_until_serving();
         let c = Machine::join(root.path(), "c", &a.token());

@@ -12,7 +12,7 @@ mod long {
     use serde_json::Value;
     use tempfile::TempDir;
 
-    use crate::setup::support::{Client, Machine, Member, SMALL_LOG};
+    use crate::setup::support::{Client, Machine, Member, SMALL_NODE};
     use crate::up::support::exits;
 
     /// The time that `init`, two joins and the copies may take together.
@@ -181,7 +181,7 @@ mod long {
         machines.iter_mut().for_each(Machine::kill);
         for (machine, token) in machines.iter_mut().zip(tokens) {
             let mut command = without_settings(program);
-            command.args(machine.command(&["join", token]).get_args()).envs(SMALL_LOG);
+            command.args(machine.command(&["join", token]).get_args()).envs(SMALL_NODE);
             machine.spawn(command);
         }
         machines.iter_mut().for_each(Machine::wait_until_serving);

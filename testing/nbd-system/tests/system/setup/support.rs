@@ -14,8 +14,10 @@ use crate::up::support::{exits, is_alive, wait};
 /// Begins the last line of the summary.
 const LAST_LINE: &str = "Press Ctrl-C";
 
-/// Keeps the logs of the nodes small. The services inherit the variables of the command.
-pub(crate) const SMALL_LOG: [(&str, &str); 3] = [
+/// Keeps the nodes small. The services inherit the variables of the command.
+pub(crate) const SMALL_NODE: [(&str, &str); 4] = [
+    // Otherwise placement and health would depend on how full the disk of the host is.
+    ("NBD_CAPACITY", "4GiB"),
     ("NBD_LOG_SEGMENT_BYTES", "4MiB"),
     ("NBD_LOG_BYTES_MAX", "32MiB"),
     ("NBD_CHECKPOINT_LOG_BYTES", "4MiB"),
@@ -120,7 +122,7 @@ impl Machine {
     /// `nbdctl init` or `nbdctl join` with the directory, name and ports of this machine.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = nbdctl();
-        command.args(arguments).arg("--dir").arg(&self.dir).envs(SMALL_LOG);
+        command.args(arguments).arg("--dir").arg(&self.dir).envs(SMALL_NODE);
         command.args(["--node", &self.name, "--advertise=127.0.0.1"]);
         let flags = ["nbd", "api", "http", "nbd-port", "grpc-port", "http-port"];
         let ports = [self.nbd, self.api].into_iter().chain(self.other_ports);

@@ -5,7 +5,7 @@ mod long {
 
     use nbd_testkit::{binary, require_tools, tools, without_settings};
 
-    use crate::setup::support::SMALL_LOG;
+    use crate::setup::support::SMALL_NODE;
     use crate::up::support::exits;
 
     const TWO_ADDRESSES: &str = "ip address add 10.9.0.1 dev lo; ip address add 10.9.0.2 dev lo";
@@ -31,7 +31,7 @@ mod long {
             command.args(["--net", "--pid", "--mount-proc", "--fork", "--kill-child"]);
             command.args(["timeout", "150", "sh", "-ec"]);
             command.arg(format!("ip link set lo up\n{preparation}\n{script}"));
-            command.arg(binary("nbdctl")).envs(SMALL_LOG).current_dir(&root);
+            command.arg(binary("nbdctl")).envs(SMALL_NODE).current_dir(&root);
             command
         };
         if !isolated("").status().unwrap().success() {
