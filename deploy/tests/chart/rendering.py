@@ -78,6 +78,17 @@ def new_nodes_leave_space_for_the_kubelet() -> None:
         assert keys & {None, "node.kubernetes.io/disk-pressure"}, workload
 
 
+def a_new_installation_with_tls_hides_the_names_of_volumes() -> None:
+    for values, hides in {
+        "tls=auto": ["true"],
+        "tls=auto,cluster.env.NBD_HIDE_VOLUME_NAMES=false": ["false"],
+        "tls=false": [],
+    }.items():
+        chart = Rendering(values)
+        for workload in ["StatefulSet/nbd-1", "Deployment/nbd-lb"]:
+            assert chart.variable(workload, "NBD_HIDE_VOLUME_NAMES") == hides, values
+
+
 def no_deployment_depends_on_one_machine() -> None:
     chart = Rendering("cluster.tolerations[0].operator=Exists")
     nodes = [f"cluster.nodes.nbd-{n}" for n in (1, 2, 3)]
@@ -285,6 +296,7 @@ def a_time_that_the_service_refuses_does_not_render() -> None:
 
 if __name__ == "__main__":
     new_nodes_leave_space_for_the_kubelet()
+    a_new_installation_with_tls_hides_the_names_of_volumes()
     no_deployment_depends_on_one_machine()
     a_device_tries_the_load_balancer_of_its_machine()
     selinux_and_openshift_admit_each_pod()

@@ -70,6 +70,10 @@ env:
   {{- if .Values.tls }}
   - {name: NBD_TLS, value: /tls}
   - {name: NBDCTL_TLS, value: /tls}
+  {{- $isNew := (include "cinderblock.settings" . | fromJson).isNew }}
+  {{- if and $isNew (not (hasKey (.Values.cluster.env | default dict) "NBD_HIDE_VOLUME_NAMES")) }}
+  - {name: NBD_HIDE_VOLUME_NAMES, value: "true"}
+  {{- end }}
   {{- end }}
 {{- end }}
 
