@@ -93,6 +93,13 @@ impl BacklogState {
         status
     }
 
+    /// Whether the member's disk can take a replay.
+    fn has_space(&self, peer: ReplicaId) -> bool {
+        // A resync can free space first. A replay needs it even for data that was deleted later.
+        let growth = self.data_range.1.saturating_sub(self.data_range.0);
+        self.free_bytes.get(&peer).is_none_or(|free| *free > growth)
+    }
+
     /// The entry above which the backlog should serve this follower.
     fn need_of(&mut self, now: Timestamp, peer: &PeerStatus) -> Option<LogIndex> {
         let matched = if peer.matched == LogIndex::ZERO { self.inherited } else { peer.matched };
@@ -104,9 +111,7 @@ impl BacklogState {
             // Even a copy of all data is smaller than the missed writes.
             self.floor = self.floor.max(matched.next());
         }
-        // A resync can free space first. A replay needs it even for data that was deleted later.
-        let growth = self.data_range.1.saturating_sub(self.data_range.0);
-        let fits = self.free_bytes.get(&peer.replica).is_none_or(|free| *free > growth);
+        let fits = self.has_space(peer.replica);
         if !fits && self.saved_through(peer.matched) > peer.matched {
             // Raft would also send it the entries that are kept for another member.
             self.floor = self.floor.max(peer.matched.next());
@@ -178,7 +183,10 @@ impl<R> ShardReplica<R> {
         let followers = status.peers.iter().filter_map(|peer| backlog.need_of(now, peer));
         // This leader may be the next member that is away.
         let needs: Vec<_> = followers.chain([status.applied]).collect();
-        needs.into_iter().chain(self.resyncing.snapshots()).filter(|it| *it >= backlog.floor).min()
+        // A member without space may replay no backlog, so its entries must stay in the log.
+        let copies = self.resyncing.snapshots().filter(|(peer, _)| backlog.has_space(*peer));
+        let needs = needs.into_iter().chain(copies.map(|(_, upto)| upto));
+        needs.filter(|it| *it >= backlog.floor).min()
     }
 
     /// Requests a save if the next needed entry is about to leave the retention.

@@ -31,9 +31,10 @@ impl ResyncingFollowers {
         self.0.insert(peer, ResyncingFollower { upto, last_contact: now });
     }
 
-    /// The last entry of each snapshot that is being copied.
-    pub(super) fn snapshots(&self) -> impl Iterator<Item = LogIndex> {
-        self.0.values().map(|copy| copy.upto).filter(|_| !is_planted(Fault::LogNotKeptForResync))
+    /// Each follower, and the last entry of the snapshot that it copies.
+    pub(super) fn snapshots(&self) -> impl Iterator<Item = (ReplicaId, LogIndex)> {
+        let snapshots = self.0.iter().map(|(peer, copy)| (*peer, copy.upto));
+        snapshots.filter(|_| !is_planted(Fault::LogNotKeptForResync))
     }
 
     /// The index above which an active follower lacks entries, or will lack them once its snapshot

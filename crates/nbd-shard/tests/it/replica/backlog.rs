@@ -237,6 +237,28 @@ fn a_member_without_space_does_not_replay_the_backlog_of_another() {
     shard.assert_needs_resync();
 }
 
+// Goal: a member that may not replay a backlog must get the entries after its resync from the log.
+// Otherwise each resync leads to the next one.
+#[test]
+fn a_member_with_little_space_catches_up_after_its_resync() {
+    let mut shard = Shard::with_backlog();
+    shard.cluster.nodes[0].replica.set_free_bytes(ReplicaId::new(3).unwrap(), MIB / 8);
+    shard.checkpoint();
+    shard.assert_needs_resync();
+    let snapshot = shard.cluster.copy_chunks(0, 2);
+    // These overwrites need no space, and fill an eighth of the log.
+    shard.write(20);
+    install(&mut shard.cluster, snapshot);
+    // A replay takes time, so the leader updates its retention meanwhile.
+    shard.cluster.small_mtu.insert(2);
+    shard.cluster.step(2, ReplicaEvent::Installed);
+    shard.cluster.settle();
+    shard.cluster.nodes[2].offered = None;
+    shard.cluster.run(50);
+    shard.cluster.small_mtu.clear();
+    shard.assert_replays(2);
+}
+
 #[test]
 fn a_start_deletes_the_backlog() {
     let mut shard = Shard::with_backlog();
