@@ -101,15 +101,30 @@ impl NbdServers {
         let servers = self.candidates(|at| at >= self.fallbacks_from || Some(at) == failed);
         let max = max.min(DESCRIBE_TIMEOUT);
         let ask = |address: String| {
-            let (tls, export, value) = (self.tls.clone(), export.clone(), self.position(&address));
+            let (tls, export, index) = (self.tls.clone(), export.clone(), self.position(&address));
             async move {
                 let answer = nbd_client::locate(&address, tls.as_ref(), &export, max).await;
-                answer.map(|it| Answer { value, locality: it.locality, round_trip: it.round_trip })
+                answer.map(|Answer { locality, round_trip, .. }| {
+                    let value = (index, locality.map(|it| it.cluster));
+                    Answer { value, locality, round_trip }
+                })
             }
         };
-        match self.preference.choose(servers, ask, is_refusal).await {
-            Ok(index) => &self.addresses[index],
-            Err(_) => self.pick().await,
+        let chosen = self.preference.choose(servers, ask, is_refusal).await;
+        let picked = self.pick().await;
+        let Ok((index, cluster)) = chosen else { return picked };
+        let nearest = &self.addresses[index];
+        if nearest == picked {
+            return nearest;
+        }
+        // The picked server confirms what the copy reads, so both must be of one cluster.
+        match nbd_client::locate(&picked.to_string(), self.tls.as_ref(), export, max).await {
+            Ok(answer) if answer.locality.map(|it| it.cluster) == cluster => nearest,
+            Ok(_) => picked,
+            Err(_) => {
+                self.preferred.store(index, Ordering::Relaxed);
+                nearest
+            }
         }
     }
 

@@ -2,9 +2,10 @@
 //!
 //! All processes use loopback, and `NBD_MACHINE` puts them on different machines.
 
-use std::fs;
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
+use std::{fs, io, thread};
 
 use nbd_attach::{Migration, Preference, Target, WriterId};
 use nbd_service::exit::USAGE;
@@ -160,4 +161,42 @@ fn a_device_opens_its_only_session_at_the_nearest_server_of_its_cluster() {
         runtime.block_on(nbd_client::describe(&server, None, &export, WAIT)).unwrap().locality
     };
     assert!(locality("db").is_some() && locality("missing").is_none());
+}
+
+/// A proxy for `server` that greets at once, but answers a second late, as during an election.
+fn slow_to_answer(server: &ServerProcess) -> String {
+    let (listener, server) = (TcpListener::bind("127.0.0.1:0").unwrap(), address(server));
+    let proxy = listener.local_addr().unwrap().to_string();
+    let forward = |from: &TcpStream, to: &TcpStream, delay: Duration| {
+        let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+        thread::spawn(move || {
+            thread::sleep(delay);
+            let _ = io::copy(&mut from, &mut to);
+            let _ = to.shutdown(Shutdown::Write);
+        });
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(server) = TcpStream::connect(&server) else { return };
+            forward(&server, &client, Duration::ZERO);
+            forward(&client, &server, Duration::from_secs(1));
+        }
+    });
+    proxy
+}
+
+#[test]
+fn a_copy_reads_a_snapshot_in_the_cluster_that_has_confirmed_it() {
+    let (site, other) = (Site::start(&["a"]), Site::start(&["a"]));
+    let node: &ServerProcess = site.cluster.node();
+    let foreign: &ServerProcess = other.cluster.node();
+    let image = vec![7_u8; 1 << 20];
+    fs::write(site.cluster.directory().join("disk.img"), &image).unwrap();
+    exits(&mut site.command("import disk.img db", &[node]), 0);
+    exits(&mut site.command("snapshot create db monday", &[node]), 0);
+    exits(&mut other.command("snapshot create db monday", &[foreign]), 0);
+
+    let mut export = site.command("export db@monday -", &[node]);
+    export.env("NBDCTL_NBD", format!("{},{}", slow_to_answer(node), address(foreign)));
+    assert!(exits(&mut export, 0).0 == image, "the data is from the other cluster");
 }
