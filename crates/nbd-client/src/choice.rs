@@ -8,12 +8,10 @@
 
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
 use nbd_net::connect::ATTEMPT_DELAY;
-use nbd_net::own_address;
 use nbd_proto::{Distance, Locality};
 use nbd_service::{HostPort, HumanDuration, machine};
 use serde::{Deserialize, Serialize};
@@ -124,8 +122,8 @@ impl Preference {
         E: Send + 'static,
         A: Future<Output = Result<Answer<T>, E>> + Send + 'static,
     {
-        // If the own server comes first, it has more time to answer, and no other is asked.
-        servers.sort_by_cached_key(|it| (it.turn, self.keeps_order() || !it.is_own()));
+        // The first answer decides the cluster, so not even the own server may overtake.
+        servers.sort_by_key(|it| it.turn);
         let mut waiting = VecDeque::from_iter(servers.into_iter().enumerate());
         let mut optional =
             waiting.split_off(waiting.partition_point(|it| it.1.turn < Turn::Optional));
@@ -188,14 +186,6 @@ impl Preference {
             Distance::SameZone => Rank::LeadersZone,
             Distance::Far => Rank::Elsewhere,
         }
-    }
-}
-
-impl Candidate {
-    /// A loopback address does not count, because it is often a tunnel or a proxy.
-    fn is_own(&self) -> bool {
-        let ip = self.address.parse::<SocketAddr>().map(|address| address.ip());
-        ip.is_ok_and(|ip| !ip.is_loopback() && own_address::is_own(ip))
     }
 }
 
@@ -277,6 +267,16 @@ mod tests {
             assert_eq!(choose(&preference, servers).await.unwrap(), expected, "{servers}");
             assert_eq!(started_at.elapsed().as_millis(), ms, "{servers}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_own_address_does_not_lead_into_another_cluster() {
+        // With IPv6, this is an address of each machine that does not count as loopback.
+        const OWN: &str = "[::ffff:127.0.0.1]:10809";
+        let servers = ["far", OWN].map(|it| Candidate { address: it.into(), turn: Turn::Normal });
+        let ask = |it: String| ask(if it == OWN { "own-foreign".to_owned() } else { it });
+        let chosen = Preference::default().choose(servers.into(), ask, |_| false).await;
+        assert_eq!(chosen.unwrap(), "far");
     }
 
     #[tokio::test(start_paused = true)]
