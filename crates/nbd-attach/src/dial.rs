@@ -166,6 +166,19 @@ impl Target {
         socket_timeout: Duration,
     ) -> Result<Session, DialError> {
         let offer = self.race(claim, &self.preference, avoid, socket_timeout).await?;
+        let server = offer.link.server.clone();
+        let error = match self.open(claim, offer).await {
+            Err(error @ DialError::Unavailable(_)) => error,
+            opened => return opened,
+        };
+        // A server may describe the volume, but reach no leader. It would win each attempt.
+        match self.race(claim, &self.preference, Some(server.as_str()), socket_timeout).await {
+            Ok(other) if other.link.server != server => self.open(claim, other).await,
+            _ => Err(error),
+        }
+    }
+
+    async fn open(&self, claim: Claim, offer: Offer) -> Result<Session, DialError> {
         let Offer { negotiation, link, with_branch, .. } = offer;
         let has_branch = with_branch.is_some();
         let name = with_branch.map_or_else(|| self.export(claim), Ok)?;

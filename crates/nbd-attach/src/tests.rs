@@ -509,6 +509,18 @@ async fn only_a_device_without_chosen_servers_follows_the_learnt_addresses() {
 }
 
 #[tokio::test]
+async fn a_near_server_that_opens_no_session_keeps_no_device_from_the_others() {
+    let (mut fixture, own) = (Fixture::new(), Server::start());
+    fixture.answer(Answer::OnMachine(0));
+    own.answer(Answer::OnlyDescribes(nbd_service::machine::id()));
+    fixture.target.preference.wait = Duration::from_secs(60).into();
+    fixture.target.preference.local_server = Some(own.address.clone());
+    let options = AttachOptions { retry_for: Duration::from_secs(2), ..OPTIONS };
+    fixture.machine.attach(fixture.target.clone(), None, options).await.unwrap();
+    assert_eq!(fixture.sessions().len(), 1);
+}
+
+#[tokio::test]
 async fn each_connection_prefers_the_own_machine_unless_it_was_just_lost() {
     let (mut fixture, own) = (Fixture::new(), Server::start());
     fixture.answer(Answer::OnMachine(0));

@@ -18,6 +18,8 @@ pub(super) enum Answer {
     Serve(u64),
     /// Offers the volume on the machine with this number.
     OnMachine(u64),
+    /// Like `OnMachine`, but cannot open a session.
+    OnlyDescribes(u64),
     /// Offers an export with this description.
     Snapshot(&'static str),
     /// Reports this branch. With `None`, it knows all suffixes except the one that asks for it.
@@ -118,6 +120,8 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
         let wants_branch = name.ends_with("@ro,branch");
         let offer = match answer {
             Answer::Serve(size) => Ok(("vol", size)),
+            Answer::OnlyDescribes(_) if asked == option::INFO => Ok(("vol", SIZE)),
+            Answer::OnlyDescribes(_) => Err(ERR_PLATFORM),
             Answer::Branch(None) if wants_branch => Err(ERR_UNKNOWN),
             Answer::Snapshot(_) | Answer::Branch(_) | Answer::OnMachine(_) => Ok(("vol", SIZE)),
             Answer::OneWriter | Answer::OnlyResumes | Answer::Held if asked == option::INFO => {
@@ -142,7 +146,7 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
             _ => "",
         };
         let locality = match answer {
-            Answer::OnMachine(machine) => {
+            Answer::OnMachine(machine) | Answer::OnlyDescribes(machine) => {
                 let numbers = [1, machine, 0].map(u64::to_be_bytes).concat();
                 reply(asked, INFO, &[&info::LOCALITY.to_be_bytes()[..], &numbers, &[0, 0]].concat())
             }
