@@ -115,7 +115,8 @@ impl Census<'_> {
                 // This machine's clock may be behind, but the volume existed at its last snapshot.
                 let now = Timestamp::now().max(last.snapshot.created);
                 let since = known.map_or(now, |known| known.since);
-                let may_return = kept.iter().any(|volume| volume.may_have_made(last));
+                let may_return =
+                    kept.iter().any(|it| it.may_have_made(last) || it.restored_from == Some(*id));
                 deleted.insert(*id, Deletion { sequence: last.sequence, since, may_return });
             }
         }

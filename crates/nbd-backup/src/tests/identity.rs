@@ -155,3 +155,16 @@ async fn the_last_backup_of_a_namesake_is_found_before_any_backup_has_an_identit
     new.backup_as(&live("db", 2), &[]).await.unwrap();
     assert!(repository.list(old.id).await.unwrap().possible_predecessors().is_empty());
 }
+
+#[tokio::test]
+async fn a_restored_volume_that_can_be_undeleted_keeps_the_backups_of_its_original() {
+    let mut world = World::new(4096).await;
+    world.backup_as(&live("db", 1), &[]).await.unwrap();
+    let repository = world.open().await;
+    let mut census = repository.census("a").await.unwrap();
+    census.add_kept(vec![LiveVolume { restored_from: Some(world.id), ..live("db", 2) }]);
+    census.record(&[]).await.unwrap();
+    world.store.pass_minutes(CENTURY);
+    let options = PruneOptions { keep_deleted: Some(Duration::ZERO), ..Default::default() };
+    assert_eq!(world.prune_with(options).await.unwrap().kept, 1);
+}
