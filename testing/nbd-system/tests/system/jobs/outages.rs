@@ -1,5 +1,7 @@
 //! Control APIs that are absent, frozen or killed.
 
+use std::fs;
+
 use jiff::Timestamp;
 use nbd_api_client::{Client, requests};
 use nbd_testkit::ServerProcess;
@@ -31,6 +33,20 @@ fn missed_runs_cause_a_warning_and_are_made_up_once() {
     assert!(next > started, "a second missed run is due: {jobs}");
     shell.wait("health", |health| warning(health, "job_overdue").is_none());
     shell.wait("job list", |jobs| time(&jobs[0]["last_run"]["started"]) >= next);
+}
+
+#[test]
+fn a_failed_run_is_repeated_before_the_next_one_is_due() {
+    let (_site, shell) = Site::start();
+    shell.import("image", 1, "db --create");
+    shell.add_repository("repo");
+    fs::rename(shell.path("repo"), shell.path("away")).unwrap();
+    shell.run("job add weekly --repo offsite --every 7d");
+    shell.exits("job run weekly --wait", 1);
+
+    fs::rename(shell.path("away"), shell.path("repo")).unwrap();
+    shell.wait("job list", |jobs| jobs[0]["last_run"]["succeeded"] == 1);
+    shell.assert_restores("copy", "image");
 }
 
 #[test]
