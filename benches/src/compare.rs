@@ -41,8 +41,8 @@ pub(crate) struct Args {
     /// Runs only these jobs: names or parts of names, with commas between them.
     #[arg(long, default_value = "")]
     only: String,
-    /// Where the client attaches: `balancer`, `leader`, `follower` or `1 replica`. If repeated,
-    /// each has its own cluster, and the first is compared with the others.
+    /// Where the client attaches: `balancer`, `leader`, `follower`, `local reads` or `1 replica`.
+    /// If repeated, each has its own cluster, and the first is compared with the others.
     #[arg(long, default_value = "balancer")]
     server: Vec<String>,
     /// Also measures small writes without checkpoints, and on tmpfs. Needs 10 GiB in /dev/shm, and
@@ -117,7 +117,7 @@ fn attachments(parts: &[String]) -> Result<Vec<Attachment>> {
     for part in parts {
         let matching = Attachment::ALL.into_iter().filter(|it| it.describe().contains(part));
         let matching: Vec<_> = matching.collect();
-        let hint = "use balancer, leader, follower or \"1 replica\"";
+        let hint = "use balancer, leader, follower, local or \"1 replica\"";
         anyhow::ensure!(!matching.is_empty(), "no server matches {part:?}; {hint}");
         for attachment in matching {
             if !found.contains(&attachment) {

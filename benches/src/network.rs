@@ -22,9 +22,6 @@ use crate::workload::{Seconds, select};
 /// Small enough for the caches, so that the network decides and not the disk.
 const VOLUME_BYTES: u64 = 64 << 20;
 
-/// The export name of a single writer, in the form that a device uses.
-const SINGLE_WRITER: &str = "bench@single:00000000000000000000000000000001";
-
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]

@@ -16,6 +16,9 @@ pub(crate) const CLUSTER: &str = "bench";
 /// Name of every export.
 pub(crate) const EXPORT: &str = "bench";
 
+/// The export name of a single writer, in the form that a device uses.
+pub(crate) const SINGLE_WRITER: &str = "bench@single:00000000000000000000000000000001";
+
 /// With these flags, a short run of small writes ends before its checkpoint starts.
 pub(crate) const NO_CHECKPOINTS: [&str; 2] =
     ["--log-bytes-max=4GiB", "--checkpoint-log-bytes=2GiB"];

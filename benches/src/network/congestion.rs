@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use nbd_testkit::NbdClient;
 
-use super::{Bench, Place, SINGLE_WRITER, VOLUME_BYTES};
+use super::{Bench, Place, VOLUME_BYTES};
 use crate::bounds::Bound;
 use crate::fio::{Job, REPEAT};
 use crate::hosts::{Link, Site};
+use crate::server::SINGLE_WRITER;
 use crate::side_by_side::in_turn;
 use crate::spread::Spread;
 use crate::wiped::term;

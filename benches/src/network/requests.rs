@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::{Bench, Place, SINGLE_WRITER, VOLUME_BYTES};
+use super::{Bench, Place, VOLUME_BYTES};
 use crate::bounds::Bound;
 use crate::fio::{Job, REPEAT, Target};
 use crate::hosts::Link;
+use crate::server::SINGLE_WRITER;
 use crate::side_by_side::{Values, in_turn, ratios};
 use crate::system::Client;
 

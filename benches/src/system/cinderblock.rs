@@ -10,7 +10,7 @@ use super::{Client, Servers, System};
 use crate::Paths;
 use crate::fio::Target;
 use crate::secured::{Encryption, Secured};
-use crate::server::{EXPORT, NO_CHECKPOINTS, cluster_with_volumes_of};
+use crate::server::{EXPORT, NO_CHECKPOINTS, SINGLE_WRITER, cluster_with_volumes_of};
 use crate::workload::{LARGE_VOLUME_BYTES, Volume, Workload};
 
 /// The store allocates space in chunks of this size.
@@ -31,18 +31,22 @@ pub(crate) enum Attachment {
     Leader,
     /// A follower of three replicas.
     Follower,
+    /// The same as a single writer, whose reads the follower answers itself.
+    LocalReads,
     /// The only replica.
     Single,
 }
 
 impl Attachment {
-    pub(crate) const ALL: [Self; 4] = [Self::Balancer, Self::Leader, Self::Follower, Self::Single];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Balancer, Self::Leader, Self::Follower, Self::LocalReads, Self::Single];
 
     pub(crate) const fn describe(self) -> &'static str {
         match self {
             Self::Balancer => "3, balancer",
             Self::Leader => "3, leader",
             Self::Follower => "3, follower",
+            Self::LocalReads => "local reads",
             Self::Single => "1 replica",
         }
     }
@@ -67,15 +71,21 @@ impl System {
         let uri = match (&balancer, at) {
             (Some(balancer), _) => balancer.uri(EXPORT),
             (None, Attachment::Follower) => cluster.at(cluster.followers()[0]).uri(EXPORT),
+            (None, Attachment::LocalReads) => cluster.at(cluster.followers()[0]).uri(SINGLE_WRITER),
             (None, _) => cluster.at(cluster.wait_leader()).uri(EXPORT),
         };
         let setup = match at {
             Attachment::Balancer => "3 replicas, through a load balancer",
             Attachment::Leader => "3 replicas, at the leader",
             Attachment::Follower => "3 replicas, at a follower",
+            Attachment::LocalReads => "3 replicas, as a single writer at a follower",
             Attachment::Single => "1 replica",
         };
-        let services = Box::new(Services { replicas, ..Services::new(cluster, balancer) });
+        let mut services = Box::new(Services { replicas, ..Services::new(cluster, balancer) });
+        if at == Attachment::LocalReads {
+            // A second connection would end the first one.
+            services.supports = |workload| !workload.has_log;
+        }
         Self::new(name, setup.to_owned(), Client::Fio(Target::Nbd(uri)), services)
     }
 
