@@ -43,6 +43,9 @@ pub(crate) struct Args {
     /// Runs only these jobs: names or parts of names, with commas between them.
     #[arg(long, default_value = "4k-randwrite-qd64,4k-randread-qd32,1m-read-qd8")]
     only: String,
+    /// Lets the clients take turns of 60 ms, so that all see the same machine.
+    #[arg(long)]
+    interleave: bool,
     #[command(flatten)]
     filled: FilledSize,
     /// Number of idle clients whose memory is measured. 0 skips this measurement.
@@ -87,7 +90,7 @@ fn rates(args: &Args, programs: &[Program]) -> Result<()> {
         disk: Disk::of(&paths.dir)?,
         filled_bytes: args.filled.bytes(),
         reference_seconds: None,
-        interleaves: false,
+        interleaves: args.interleave,
     };
     if programs.len() > 1 {
         return compare_programs(programs, &rounds, &workloads);
