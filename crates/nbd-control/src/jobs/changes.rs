@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use nbd_api::job::{Job, JobSettings};
-use nbd_api::{Operation, Volume};
+use nbd_api::{FillKind, Operation, Volume};
 use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
 use nbd_rpc::v1::Event;
 
@@ -79,7 +79,8 @@ pub(crate) async fn cancel(api: &Scope, id: &str) -> Result<(), ErrorResponse> {
     Err(ErrorResponse::conflict("the operation cannot be cancelled: the run has ended"))
 }
 
-/// Raises a warning for each job that `volume` leaves if a project makes these changes of labels.
+/// Raises a warning for each job that `volume` leaves by these changes of labels. Only an admin of
+/// the cluster who changes them by hand is taken to intend that.
 pub(crate) async fn record_departures(
     api: &Scope,
     volume: &Volume,
@@ -95,7 +96,9 @@ pub(crate) async fn record_departures(
         let last = job.departure.as_ref().map(|(left, _)| now.duration_since(*left));
         is_covered && !stays && last.is_none_or(|age| age.as_hours() != 0)
     };
-    if api.caller.project.is_none() || !api.stored::<Jobs>().jobs.iter().any(is_news) {
+    let is_restore = volume.fill.as_ref().is_some_and(|fill| fill.kind == FillKind::Restore);
+    let is_intended = api.caller.project.is_none() && !is_restore;
+    if is_intended || !api.stored::<Jobs>().jobs.iter().any(is_news) {
         return Ok(());
     }
     let recorded = api.change_stored(|stored: &mut Jobs| {

@@ -49,7 +49,9 @@ pub(super) fn of_job(job: &StoredJob, now: Timestamp) -> Vec<HealthWarning> {
     if let Some((left, volume)) = &job.departure
         && now.duration_since(*left).abs() < INCIDENT_SHOWN
     {
-        let message = format!("a project has taken volume {volume} out of the backup job {name}");
+        let message = format!(
+            "a project or a restore has taken volume {volume} out of the backup job {name}"
+        );
         let advice = "if it needs backups, set its label again. `nbdctl events` shows all changes \
                       of labels. This warning ends after a day";
         warn("volume_left_job", message, advice);

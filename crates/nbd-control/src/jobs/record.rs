@@ -47,7 +47,7 @@ pub(super) struct StoredJob {
     pub(super) matches_nothing: bool,
     /// When a run last found damage, and in the backups of which volume.
     pub(super) damage: Option<(Timestamp, String)>,
-    /// When a project last took a volume out of the job, and which one.
+    /// When a project or a restore last took a volume out of the job, and which one.
     pub(super) departure: Option<(Timestamp, String)>,
 }
 

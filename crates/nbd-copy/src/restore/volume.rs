@@ -413,6 +413,13 @@ impl Restore<'_> {
         volume: &Volume,
     ) -> Result<(), Failure> {
         let wanted = &saved.settings.labels;
+        let lost = plain_labels(&volume.labels).filter(|(name, it)| wanted.get(*name) != Some(it));
+        let lost = Vec::from_iter(lost.map(|(name, it)| human::name(&format!("{name}={it}"))));
+        if !lost.is_empty() {
+            let (name, lost) = (human::name(&volume.name), lost.join(", "));
+            self.progress
+                .warn(&format!("warning: {name} gets the labels of its backup, and loses {lost}"));
+        }
         let removed = plain_labels(&volume.labels).filter(|(name, _)| !wanted.contains_key(*name));
         let set = plain_labels(wanted).filter(|(name, it)| volume.labels.get(*name) != Some(it));
         // Together, the old and the new labels could exceed the limit of one request.

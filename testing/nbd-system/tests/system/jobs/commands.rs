@@ -260,3 +260,18 @@ fn a_restore_onto_a_held_volume_names_the_fence_once() {
         assert_eq!(text.matches("volume fence").count(), 1, "{text}");
     }
 }
+
+#[test]
+fn a_restore_says_that_it_takes_a_volume_out_of_a_job() {
+    let (_site, shell) = Site::start();
+    shell.add_repository("repo");
+    shell.run("volume create db --size 1MiB --label team=shop");
+    shell.run("backup repo");
+    shell.run("volume label db tier=gold team=web");
+    shell.prints("restore repo db --overwrite", 0, "loses team=web, tier=gold");
+
+    shell.run("volume label db tier=gold");
+    shell.run("job add gold --repo offsite --every 7d --label tier=gold");
+    shell.run("volume restore db --repo offsite --overwrite --wait");
+    shell.wait("health", |it| warning(it, "volume_left_job").is_some_and(|it| it.contains("db")));
+}
