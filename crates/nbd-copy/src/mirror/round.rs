@@ -115,7 +115,8 @@ impl Round<'_> {
         };
         if let Some(name) = &saved_as {
             let export = human::name(&format!("{}@{name}", volume.name));
-            let warning = format!("the snapshot {export} keeps the standby's own content");
+            let warning =
+                format!("the snapshot {export} keeps the content that the mirror replaces");
             standby.cluster.progress.warn(&warning);
         }
         let round =

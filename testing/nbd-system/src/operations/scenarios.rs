@@ -8,6 +8,7 @@ mod machines;
 mod majority;
 mod network;
 mod services;
+mod standby;
 
 use super::Scenario;
 use super::site::{PIN_ID, SET_UP, Site};
@@ -24,6 +25,10 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         set_up: joined::set_up,
         ..scenario("joined-disk", &[(joined::DISK, 2)], joined::replace_disk)
+    },
+    Scenario {
+        set_up: joined::set_up,
+        ..scenario("standby", standby::SECTIONS, standby::fail_over_and_back)
     },
     scenario(
         "wrong-address",

@@ -31,3 +31,8 @@ fn a_survivor_lacks_only_what_recover_has_announced() {
 fn a_dead_machine_is_replaced() {
     run("replace-machine");
 }
+
+#[test]
+fn a_standby_renews_its_certificate_and_fails_over_and_back() {
+    run("standby");
+}
