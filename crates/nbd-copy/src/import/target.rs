@@ -224,7 +224,7 @@ async fn hold<'a>(
             cluster.progress.warn(&format!("warning: cannot keep clients out of {name}: {why}"));
             Ok(None)
         }
-        Conflict => Err(failure.hint("--allow-clients imports beside the attached clients")),
+        Conflict => Err(failure.hint("--allow-clients imports beside readers and shared writers")),
         _ => Err(failure),
     }
 }

@@ -84,7 +84,13 @@ fn explain_problem(
         }
         (ProblemType::Unauthorized, _) => failure.hint(token_hint(settings)),
         // The server says what a project can do instead. Another role would not help.
-        (ProblemType::Forbidden, _) if problem.detail.contains("only for the project") => failure,
+        (ProblemType::Forbidden, _)
+            if ["only for the project", "ask that admin"]
+                .iter()
+                .any(|advice| problem.detail.contains(advice)) =>
+        {
+            failure
+        }
         (ProblemType::Forbidden, _) => {
             failure.hint("use a token with the admin role for this project, or for the cluster")
         }

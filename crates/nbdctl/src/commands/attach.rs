@@ -24,6 +24,7 @@ use nbd_attach::{
 };
 use nbd_copy::volume_ref::{self, Existence, NBD_HINT, VolumeRef};
 use nbd_copy::{ControlApi, NbdServers};
+use nbd_model::writer::SINGLE_WRITER_START;
 use nbd_proto::ExportName;
 use nbd_service::{ByteSize, HumanDuration};
 
@@ -386,10 +387,16 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let with_code = |code| Self::new(code, error.to_string());
         match &error {
-            Error::Dial(DialError::Refused(_)) => with_code(CONFLICT)
-                .hint("`nbdctl session list` shows the clients")
-                .hint("--retry-for 75s waits until a dead writer has lost the volume")
-                .hint("`nbdctl volume fence` takes the volume from its single writer at once"),
+            Error::Dial(DialError::Refused(why)) if why.starts_with(SINGLE_WRITER_START) => {
+                with_code(CONFLICT)
+                    .hint("`nbdctl session list` shows the clients")
+                    .hint("--retry-for 75s waits until a dead writer has lost the volume")
+                    .hint("`nbdctl volume fence` takes the volume from its single writer at once")
+            }
+            // A server has answered, so the address is right.
+            Error::Dial(DialError::Unavailable(why)) if why.contains("the server refused") => {
+                with_code(UNAVAILABLE)
+            }
             Error::Dial(DialError::Unavailable(_)) => with_code(UNAVAILABLE).hint(NBD_HINT),
             Error::Dial(DialError::Unsupported(_)) => {
                 with_code(CONFLICT).hint("upgrade all services, and run `nbdctl cluster upgrade`")
@@ -398,9 +405,10 @@ impl From<Error> for Failure {
             Error::Dial(DialError::Invalid(_)) | Error::BlockSize { .. } => {
                 Self::usage(error.to_string())
             }
-            Error::Mounted(_) | Error::WriterInUse(_) | Error::Disconnected(_) => {
-                with_code(CONFLICT)
-            }
+            Error::Dial(DialError::Refused(_))
+            | Error::Mounted(_)
+            | Error::WriterInUse(_)
+            | Error::Disconnected(_) => with_code(CONFLICT),
             _ => with_code(FAILED),
         }
     }

@@ -177,7 +177,7 @@ enum Command {
     Fence {
         /// The name of the volume.
         name: String,
-        /// Fence only the writer with this ID. `nbdctl session list` shows the IDs.
+        /// Fence only the writer with this ID. `nbdctl volume show` and `session list` show IDs.
         #[arg(long, value_name = "ID")]
         writer: Option<WriterId>,
     },
@@ -558,7 +558,8 @@ fn fence(mut context: CommandContext, name: &str, writer: Option<WriterId>) -> R
             Some(id) => format!("{name}: writer {id} is fenced, and cannot resume\n"),
             None if *fenced => format!("{name}: its single writer is fenced\n"),
             None if writer.is_some() => {
-                format!("{name} has no such writer: there is nothing to fence\n")
+                let advice = "`nbdctl volume show` names the writer that holds a volume";
+                format!("{name} has no such writer: there is nothing to fence\n{advice}\n")
             }
             None => format!("{name} has no single writer: there is nothing to fence\n"),
         }

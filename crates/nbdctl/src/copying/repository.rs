@@ -57,12 +57,15 @@ impl RepositoryFlags {
         let location = Location::from_path(path)?;
         let missing = || {
             let init = shell::nbdctl("repo init", &[&location.to_string()]);
-            let failure = Failure::new(NOT_FOUND, format!("there is no repository at {location}"))
-                .hint(format!("check the path, or create one with `{init} --key-file FILE`"));
-            match path.components().count() {
-                1 => failure.hint("`nbdctl repo list` shows where the cluster's repositories are"),
-                _ => failure,
+            let mut failure =
+                Failure::new(NOT_FOUND, format!("there is no repository at {location}"));
+            if path.components().count() == 1 {
+                failure = failure.hint(
+                    "this command takes a location, and no name. `nbdctl repo list` shows where \
+                     the cluster's repositories are",
+                );
             }
+            failure.hint(format!("check the path, or create one with `{init} --key-file FILE`"))
         };
         let store = match location.open(self.ca_file.as_deref()) {
             Err(error) if error.kind() == StoreErrorKind::NoStore => return Err(missing()),

@@ -50,7 +50,7 @@ fn none_left(balancers: &[Balancer]) -> Option<HealthWarning> {
 fn silent(balancer: &Balancer) -> HealthWarning {
     let time = duration(balancer.silent_seconds * 1000);
     let message = format!("the load balancer {} has been silent for {time}", balancer.name);
-    let advice = "start it, or check its log and its link to the nodes of shard 0; if you have \
-                  removed its machine, this warning ends after a day";
+    let advice = "start it, or check its log and its link to the nodes of shard 0. This warning \
+                  ends after a day, or with `nbdctl node remove` for a machine from `join`";
     warning("balancer_silent", None, message, advice.to_owned())
 }

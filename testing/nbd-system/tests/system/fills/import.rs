@@ -5,7 +5,7 @@ use std::fs;
 use nbd_testkit::noise;
 
 use super::{RELEASE, start};
-use crate::mirror::site::Site;
+use crate::mirror::site::{Site, mirrored};
 
 #[test]
 fn an_unfinished_import_is_kept_from_clients_and_from_copies() {
@@ -96,4 +96,26 @@ fn a_release_accepts_the_content_and_ends_the_copy() {
     site.run("volume release db", 0, "nothing was changed");
     assert_eq!(import.finish().0, 3);
     assert!(site.read("ro") == before);
+}
+
+#[test]
+fn a_refused_writer_gets_only_hints_that_apply() {
+    let refusal = |site: &Site, flags: &str, code| {
+        let mut command = site.command(&format!("qemu-disk db{flags}"));
+        crate::up::support::exits(&mut command, code).1
+    };
+    let (source, standby) = mirrored();
+    for flags in ["", " --incoming"] {
+        let text = refusal(&standby, flags, 3);
+        assert!(text.contains("is a standby") && !text.contains("hint"), "{text}");
+    }
+    let _writer = source.cluster.front().connect("db@single").unwrap();
+    assert!(refusal(&source, "", 3).contains("hint: `nbdctl volume fence`"));
+    assert!(refusal(&source, " --incoming", 3).contains("hint: restart the virtual machine"));
+
+    let site = start(1);
+    fs::write(site.cluster.directory().join("image"), [1; 512]).unwrap();
+    site.pause_after_fill(site.command("import image db --overwrite")).kill();
+    let text = refusal(&site, "", 4);
+    assert!(text.contains("has not finished") && !text.contains("hint"), "{text}");
 }

@@ -199,6 +199,7 @@ fn a_project_lifts_only_its_own_limits() {
     for iops in [0, 501] {
         let refusal = site.exits("shop", &format!("volume set shop/new --iops {iops}"), 5);
         assert!(refusal.contains("limited this volume to 500 IOPS"), "{refusal}");
+        assert!(!refusal.contains("admin role"), "{refusal}");
     }
     assert_eq!(site.get("shop", "/volumes/shop%2Fnew").json()["iops_limit"], 500);
     site.run("shop", "volume set shop/new --iops 100 --bandwidth 1GiB");
