@@ -206,10 +206,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             let list = with_labels(requests::snapshots(volume.as_deref()), &selector.labels());
             let list = list.of_group(group.as_deref());
             context.list(&list, limit.into(), list_columns(), list_row)?;
-            if let Some(id) = group {
-                group::warn_if_incomplete(&context.client.ask(&requests::snapshot_group(&id))?);
-            }
-            Ok(())
+            group.map_or(Ok(()), |id| group::check(&context.client, &id))
         }
         Command::Show(snapshot) => {
             let snapshot = look_up(&context.client, snapshot.names()?)?;

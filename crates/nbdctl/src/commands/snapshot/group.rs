@@ -3,9 +3,9 @@
 use nbd_api::{CreateSnapshotGroup, Labels, SnapshotGroup};
 
 use super::REPEATED_WITHIN;
-use crate::api::{ListScope, requests, with_labels};
+use crate::api::{Client, ListScope, requests, with_labels};
 use crate::commands::volume;
-use crate::failure::Failure;
+use crate::failure::{Failure, NOT_FOUND};
 use crate::labels::{Label, Selector};
 use crate::output::{Cell, Column, CommandContext, Output, print_warnings};
 use crate::{human, once};
@@ -87,7 +87,25 @@ pub(super) fn list(mut context: CommandContext, selector: Selector) -> Result<()
     context.list(&list, ListScope::All, columns, row)
 }
 
-pub(super) fn warn_if_incomplete(group: &SnapshotGroup) {
+/// Fails if the group does not exist, and warns if it is incomplete.
+pub(super) fn check(client: &Client, id: &str) -> Result<(), Failure> {
+    let failure = match client.ask(&requests::snapshot_group(id)) {
+        Ok(group) => {
+            warn_if_incomplete(&group);
+            return Ok(());
+        }
+        Err(failure) => failure,
+    };
+    // A project sees its own snapshots of a group, but not the group.
+    let members = requests::snapshots(None).of_group(Some(id));
+    if failure.code() != NOT_FOUND || client.collect(&members, ListScope::All)?.items.is_empty() {
+        return Err(failure);
+    }
+    print_warnings(&[format!("group {id} also has volumes that your project does not manage")]);
+    Ok(())
+}
+
+fn warn_if_incomplete(group: &SnapshotGroup) {
     let SnapshotGroup { id, complete, volume_count, snapshots, .. } = group;
     if !complete {
         let share = format!("{} of {volume_count} snapshots", snapshots.len());

@@ -25,6 +25,12 @@ fn a_group_needs_all_of_its_volumes_and_no_quota() {
     assert_eq!(site.get("shop", "/snapshot-groups").json()["items"], json!([own]));
     assert_eq!(site.get("billing", "/snapshot-groups").json()["items"], json!([]));
 
+    let list = format!("snapshot list --group {}", mixed["id"].as_str().unwrap());
+    let shown = site.run("shop", &list);
+    assert!(shown.contains(&data) && !shown.contains("billing"), "{shown}");
+    assert!(shown.contains("does not manage"), "{shown}");
+    site.exits("billing", &format!("snapshot list --group {}", own["id"].as_str().unwrap()), 2);
+
     let status = |token, method, group: &Value| {
         let path = format!("/api/v1/snapshot-groups/{}", group["id"].as_str().unwrap());
         site.send(token, method, &path, "").status
