@@ -10,6 +10,7 @@ mod progress;
 mod table;
 pub(crate) mod terminal;
 
+use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Stdout, Write};
 
 use nbd_api::Timestamp;
@@ -97,7 +98,9 @@ impl CommandContext {
         let page = self.client.collect(request, ListScope::Unpaged)?;
         let rows = page.items.iter().map(|item| row(&self.out, item)).collect();
         self.out.print_rows(columns, rows)?;
-        print_warnings(&Vec::from_iter(page.items.iter().flat_map(warnings)));
+        let mut seen = BTreeSet::new();
+        let warnings = page.items.iter().flat_map(warnings);
+        print_warnings(&Vec::from_iter(warnings.filter(|it| seen.insert(it.clone()))));
         check_complete(&page.missing_shards)
     }
 }

@@ -43,10 +43,13 @@ pub(super) fn view(api: &Api, mut job: StoredJob, volumes: Option<u64>) -> Job {
         if other.keep != settings.keep
             || other.keep_deleted_seconds != settings.keep_deleted_seconds
         {
+            // Both jobs get the same text, so that a list shows it once.
+            let mut names = [settings.name.as_str(), other.name.as_str()];
+            names.sort_unstable();
             warnings.push(format!(
-                "jobs {} and {} keep different backups in one repository: a volume of both keeps \
-                 what either one keeps",
-                settings.name, other.name
+                "jobs {} keep different backups in one repository: a volume of both keeps what \
+                 either one keeps",
+                names.join(" and ")
             ));
         }
     }
