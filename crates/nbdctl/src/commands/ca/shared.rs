@@ -85,6 +85,8 @@ fn revoke(client: &Client, local: Option<&Authority>, name: &str) -> Result<Repo
     let mut advice = "All running processes have loaded the revocation.".to_owned();
     if revoked.certificates.iter().any(|it| it.machine.is_some()) {
         advice += "\nA machine has the CA's key. If it was stolen, run `nbdctl ca rotate`.";
+    } else {
+        advice += "\nIf the client had a token, that stays valid until `nbdctl token rm`.";
     }
     Ok(Report::Changed(describe(revoked.certificates, local)?, advice))
 }
