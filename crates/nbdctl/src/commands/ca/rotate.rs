@@ -36,8 +36,9 @@ pub(super) fn run(flags: &Rotate, client: &Client, out: &mut Output) -> Result<(
         if rotation.step == RotationStep::None && rotation.missing.is_empty() {
             if cas.len() > 1 {
                 stderr::print_line(
-                    "warning: this has ended an earlier change. A machine that was stolen since \
-                     its start has the new key: then run `nbdctl ca rotate` once more",
+                    "warning: this command has finished a change of the CA that began earlier. If \
+                     a machine was stolen in between, it has the new key: run `nbdctl ca rotate` \
+                     once more",
                 );
             }
             let text = "The cluster has a new CA, and no longer trusts the old one.\n";

@@ -85,7 +85,8 @@ pub(super) fn all(mut context: CommandContext, volume: &str, flags: &Flags) -> R
     if let Some(id) = round.or_else(|| owner.fill?.snapshot) {
         for needed in snapshots.extract_if(.., |snapshot| snapshot.id == id) {
             let export = human::name(&needed.export);
-            stderr::print_line(&format!("note: {export} stays: it has the last whole content"));
+            let reason = "it has the last complete data of this standby or unfinished volume";
+            stderr::print_line(&format!("note: {export} stays: {reason}"));
         }
         if snapshots.is_empty() {
             return Ok(());
