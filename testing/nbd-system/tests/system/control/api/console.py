@@ -130,6 +130,11 @@ def inspect() -> None:
         assert not findings, f"{where}: {findings}"
         overflow = "const it = document.documentElement; return it.scrollWidth - it.clientWidth"
         assert browser.execute_script(overflow) <= 0, f"{where}: the page scrolls sideways"
+        lines = browser.execute_script("""
+            const range = document.createRange();
+            range.selectNodeContents(document.querySelector(".brand") ?? document.head);
+            return range.getClientRects().length;""")
+        assert lines <= 1, f"{where}: the product's name has {lines} lines"
         if directory := os.environ.get("CINDERBLOCK_SCREENSHOTS"):
             height = browser.execute_script("return document.documentElement.scrollHeight")
             emulate(width, scheme, height)
