@@ -19,7 +19,10 @@ fn a_lost_load_balancer_is_a_warning_until_another_replaces_it() {
     operator.wait_for_warnings("balancer", &["no_balancer", "balancer_silent"]);
     assert_shows(
         &operator.run("health", 0),
-        &["the load balancer pod-1 has been silent for", "removed its machine"],
+        &[
+            "the load balancer pod-1 has been silent for",
+            "This warning ends after a day, or with `nbdctl node remove`",
+        ],
     );
     assert_shows(&operator.run("balancer list", 0), &["pod-1 silent 127.0.0.1:"]);
     assert_shows(&operator.page(""), &["but no load balancer is up"]);
