@@ -27,8 +27,7 @@ const MIGRATIONS_MAX: u32 = 6;
 
 pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Result<()> {
     let (scenario, api) = (&records.scenario, Api::new(&records.scenario));
-    // Faults can prevent the raise of the format level.
-    records.work_ended.run_until_cancelled(await_level(api)).await.transpose()?;
+    await_level(&records).await?;
     let mut number = 0;
     while !records.work_ended.is_cancelled() {
         number += 1;
@@ -54,11 +53,15 @@ pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Resul
     Ok(())
 }
 
-/// Waits for the format level that has the queue of writers.
-pub(crate) async fn await_level(api: Api) -> anyhow::Result<()> {
-    let level = u64::from(FormatLevel::HEALING.get());
-    while api.get("/cluster/upgrade").await?["level"].as_u64() < Some(level) {}
-    Ok(())
+/// Waits for the format level that has the queue of writers, or for the end of the work. Founders
+/// that restart during the raise leave the level to an operator.
+pub(crate) async fn await_level(records: &Records) -> anyhow::Result<()> {
+    let (api, level) = (Api::new(&records.scenario), u64::from(FormatLevel::HEALING.get()));
+    let raised = async {
+        while api.get("/cluster/upgrade").await?["level"].as_u64() < Some(level) {}
+        Ok(())
+    };
+    records.work_ended.run_until_cancelled(raised).await.unwrap_or(Ok(()))
 }
 
 struct VirtualMachine<'a> {

@@ -31,7 +31,7 @@ pub(crate) enum Requests {
 
 /// Works through random nodes until the work ends.
 pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Result<()> {
-    create_volume(Api::new(&records.scenario)).await?;
+    create_volume(Arc::clone(&records)).await?;
     while !records.work_ended.is_cancelled() {
         let nodes = 1..=records.scenario.nodes;
         let (_, connection) = attach(nodes, EXPORT, Duration::from_secs(2), &mut rng).await?;
@@ -44,10 +44,10 @@ pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Resul
     Ok(())
 }
 
-pub(crate) async fn create_volume(api: Api) -> anyhow::Result<()> {
-    await_level(api).await?;
+pub(crate) async fn create_volume(records: Arc<Records>) -> anyhow::Result<()> {
+    await_level(&records).await?;
     let volume = json!({"name": VOLUME, "size": VOLUME_SECTORS * SECTOR_BYTES});
-    api.call("POST", "/volumes", volume).await.map(drop)
+    Api::new(&records.scenario).call("POST", "/volumes", volume).await.map(drop)
 }
 
 /// Sends and records one request after the other, until `stop` or the loss of the connection.

@@ -95,7 +95,7 @@ impl World {
 
     /// Attaches the writer, which then reads until the work ends.
     fn begin_local_reads(&mut self) -> anyhow::Result<Connection> {
-        let creation = single_writer::create_volume(Api::new(&self.scenario));
+        let creation = single_writer::create_volume(Arc::clone(&self.records));
         self.perform(STEP_MAX, "a volume must be created", creation)?;
         self.make_leader(0, LEADER)?;
         let writer = self.attach_at(FOLLOWER, EXPORT)?;

@@ -1,6 +1,7 @@
 //! Incidents around the machines of single writers.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -65,11 +66,11 @@ impl World {
     /// A target gives up its first write at a load balancer that is cut off. The idle source
     /// becomes silent there, and a second target attaches. Neither target may end the source.
     pub(crate) fn cut_off_migration(&mut self, balancer: usize) -> anyhow::Result<()> {
-        let api = Api::new(&self.scenario);
+        let (api, records) = (Api::new(&self.scenario), Arc::clone(&self.records));
         let [mut source, mut lost, mut target] = [balancer, balancer, self.damaged_node]
             .map(|server| Hypervisor::new(VOLUME, vec![server], &mut self.fault_rng));
         let (mut source, lost) = self.perform(STEP_MAX, "two hosts must attach", async move {
-            await_level(api).await?;
+            await_level(&records).await?;
             api.call("POST", "/volumes", json!({"name": VOLUME, "size": 1 << 20})).await?;
             ensure!(source.attach(WriterMode::Migratable).await? == Admission::Admitted);
             ensure!(lost.attach(WriterMode::Incoming).await? == Admission::Admitted);

@@ -28,3 +28,8 @@ fn nodes_join_although_their_first_registration_is_disturbed() {
 fn a_takeover_is_repeated_if_faults_hide_all_nodes() {
     assert!(simulate(&["--seed=68284762741602"]).status.success());
 }
+
+#[test]
+fn the_work_ends_although_faults_stop_the_first_raise_of_the_format_level() {
+    assert!(simulate(&["--seed=240091660063484"]).status.success());
+}
