@@ -181,7 +181,8 @@ impl Services {
             }
             () = stop.cancelled() => return replica.stop().await.map_err(anyhow::Error::msg),
         };
-        replica.abandon();
+        // `abandon` would leave the lock to the kernel, and no simulated exit releases that.
+        drop(replica);
         // Only the panic of the resolver is injected.
         if reason.contains("panicked at testing/nbd-sim-services/src/host.rs") {
             return Ok(());

@@ -52,7 +52,6 @@ impl World {
         })?;
         self.machines[node - 1].resolver = self.scenario.resolver;
         self.machines[node - 1].panics = None;
-        // A failed node keeps the lock on its disk until its process is gone.
         self.cut_power(node, self.now.plus(SECOND / 10));
         Ok(())
     }

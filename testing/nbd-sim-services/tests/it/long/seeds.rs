@@ -33,3 +33,8 @@ fn a_takeover_is_repeated_if_faults_hide_all_nodes() {
 fn the_work_ends_although_faults_stop_the_first_raise_of_the_format_level() {
     assert!(simulate(&["--seed=240091660063484"]).status.success());
 }
+
+#[test]
+fn a_node_that_has_failed_with_the_old_release_starts_with_the_new_one() {
+    assert!(simulate(&["--seed=72020100021"]).status.success());
+}
