@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use nbd_model::{MoveReason, Placement};
-use nbd_placement::Action;
+use nbd_placement::{Action, Blocker, Obstacle};
 use nbd_planted::{Fault, plant};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -157,6 +157,24 @@ impl Simulation {
         }
     }
 
+    /// Whether even the smallest replica of `node` would fill each node of `zone` to 85 %.
+    /// The rule for space then forbids each move that would even out the zone.
+    fn lacks_space(&self, node: usize, mut zone: impl Iterator<Item = usize>) -> bool {
+        let nodes = &self.world.nodes;
+        nodes[node].replicas.values().min().is_some_and(|smallest| {
+            zone.all(|n| (nodes[n].used() + smallest) * 100 >= nodes[n].capacity * 85)
+        })
+    }
+
+    fn check_reported_as_full(&self, node: usize) {
+        let obstacles = &self.world.plan.obstacles;
+        let is_reported = obstacles.iter().any(|obstacle| match obstacle {
+            Obstacle::Blocked { from, by: Blocker::NoSpace { .. }, .. } => index(from) == node,
+            _ => false,
+        });
+        assert!(is_reported, "no obstacle says that node {node} lacks space: {obstacles:?}");
+    }
+
     fn check_balance(&mut self) {
         self.check_splits();
         let (world, listed) = (&self.world, self.world.listed());
@@ -167,8 +185,10 @@ impl Simulation {
             let used: u64 = zone.clone().map(|n| world.nodes[n].used()).sum();
             let capacity: u64 = zone.clone().map(|n| world.nodes[n].capacity).sum();
             let above = node.fill() - used as f64 * 100.0 / capacity as f64;
-            // A node with the most replicas allowed cannot relieve its zone.
-            if zone.clone().all(|n| world.nodes[n].replicas.len() < 64) {
+            if above > 10.0 && self.lacks_space(number, zone.clone()) {
+                self.check_reported_as_full(number);
+            } else if zone.clone().all(|n| world.nodes[n].replicas.len() < 64) {
+                // A node with the most replicas allowed cannot relieve its zone.
                 assert!(above <= 10.0, "node {number} is {above:.1} points above its zone");
                 self.figures.above_zone = self.figures.above_zone.max(above);
             }
@@ -379,6 +399,11 @@ mod long {
     #[test]
     fn a_short_outage_allows_no_balancing_move() {
         super::simulate(7058, 0);
+    }
+
+    #[test]
+    fn a_node_in_a_full_zone_is_reported() {
+        super::simulate(4_190_997_280, 1000);
     }
 
     mod every_run {
