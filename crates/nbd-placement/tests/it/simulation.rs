@@ -97,6 +97,7 @@ impl Simulation {
         while self.world.nodes.len() < size {
             let (start, first) = (self.world.now, self.world.nodes.len());
             let count = self.world.rng.random_range(1..=first / 4 + 1).min(size - first);
+            let overdue = self.overdue_bytes();
             let joined: Vec<_> = (0..count).map(|_| self.add_node()).collect();
             let world = &mut self.world;
             (world.map.placement, world.moved_bytes) = (Placement::Auto, 0);
@@ -116,11 +117,25 @@ impl Simulation {
             let fair = joined.iter().map(|node| self.fair_part(*node)).sum::<f64>();
             // A fair part can be smaller than one shard.
             let shard = self.world.shards.iter().map(|shard| shard.bytes).max().unwrap() as f64;
-            assert!(moved <= 1.5 * fair + shard, "node {first} moved {:.2} parts", moved / fair);
+            let limit = 1.5 * fair + shard + overdue;
+            assert!(moved <= limit, "node {first} moved {:.2} parts", moved / fair);
             self.figures.joins.push((moved, fair));
             self.check_balance();
             self.write_data();
         }
+    }
+
+    /// The bytes that wait to move, because each node has the most replicas allowed. The next join
+    /// makes room for these moves, but does not cause them. Fills may differ by 5 points each way.
+    fn overdue_bytes(&self) -> f64 {
+        let nodes = &self.world.nodes;
+        if nodes.iter().any(|node| node.replicas.len() < 64) {
+            return 0.0;
+        }
+        let excess = |(number, node): (usize, &Node)| {
+            (node.used() as f64 - self.fair_part(number) - 0.05 * node.capacity as f64).max(0.0)
+        };
+        nodes.iter().enumerate().map(excess).sum()
     }
 
     /// The bytes of `node` at equal fills, except that a zone has at most one copy of the data.
@@ -377,6 +392,17 @@ fn a_cluster_grows_to_100_nodes_and_heals() {
 fn late_reports_and_refused_splits_let_no_join_overshoot() {
     for seed in [27, 847, 1175, 1183, 2_076_540_111] {
         Simulation::new(seed).grow(4);
+    }
+}
+
+#[test]
+fn a_join_lets_nodes_at_their_limit_of_replicas_even_out() {
+    for seed in [75_000_288, 75_000_668] {
+        let mut simulation = Simulation::new(seed);
+        assert!(simulation.overdue_bytes() > 0.0);
+        simulation.grow(13);
+        let fills = simulation.world.nodes.iter().map(Node::fill);
+        assert!(fills.clone().fold(0.0, f64::max) - fills.fold(100.0, f64::min) <= 10.0);
     }
 }
 
