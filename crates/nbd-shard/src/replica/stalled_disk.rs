@@ -20,15 +20,15 @@
 //!
 //! Three quarters of the writes in [`WINDOW_TICKS`] were slow according to [`TimedWrite::is_slow`].
 //!
-//! Only leaders serve reads, so leading can itself make a disk slow. To keep leadership from
+//! Leaders serve most reads, so leading can itself make a disk slow. To keep leadership from
 //! rotating, each transfer disables this rule for a cooldown. The cooldown starts at
 //! [`COOLDOWN_TICKS_MIN`] and doubles each time.
 //!
 //! # Reads hang
 //!
 //! Client reads are waiting, and none has completed for [`STALL_TICKS`]. Writes may still work.
-//! Followers serve no reads, so it is unknown whether their reads would hang too. The leader
-//! therefore uses the probe and the growing timeout of the first rule.
+//! The leader does not know whether reads would hang at the followers too. It therefore uses the
+//! probe and the growing timeout of the first rule.
 //!
 //! # Time
 //!
