@@ -20,6 +20,7 @@
 //! - [`tools`]: finds programs, and skips tests that need a missing one ([`require_tools!`]).
 //! - [`TestCa`]: a cluster CA with the TLS directories of processes and clients.
 //! - [`SilentAddress`]: an address that drops packets.
+//! - [`SlowDisk`]: delays the syncs and reads of a node.
 //! - [`Ext4Image`]: creates and checks ext4 images with known files.
 //! - `SpanCollector`: receives traces for inspection. Needs the feature `spans`.
 //! - [`process`]: memory use and signals, by process id.
@@ -49,6 +50,7 @@ mod scripted;
 mod seed;
 mod server;
 mod silent;
+mod slow_disk;
 mod snapshots;
 #[cfg(feature = "spans")]
 mod spans;
@@ -76,6 +78,7 @@ pub use self::scripted::{ScriptedReply, ScriptedServer};
 pub use self::seed::{first_new_seed, seed};
 pub use self::server::{ServerProcess, ServerSetup, Target};
 pub use self::silent::SilentAddress;
+pub use self::slow_disk::SlowDisk;
 pub use self::snapshots::Snapshots;
 #[cfg(feature = "spans")]
 pub use self::spans::{ReceivedSpan, SpanCollector, write_tree};
