@@ -111,7 +111,8 @@ impl Census<'_> {
                 None => all.iter().any(|volume| volume.may_have_made(last)),
             };
             if !is_owned && !restored.contains(id) {
-                let known = previous.deleted.get(id).filter(|it| it.sequence == last.sequence);
+                // One job may have deleted the last manifest. The time of the others runs on.
+                let known = previous.deleted.get(id).filter(|it| it.sequence >= last.sequence);
                 // This machine's clock may be behind, but the volume existed at its last snapshot.
                 let now = Timestamp::now().max(last.snapshot.created);
                 let since = known.map_or(now, |known| known.since);

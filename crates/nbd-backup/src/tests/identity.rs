@@ -97,6 +97,21 @@ async fn a_volume_counts_as_deleted_only_until_its_next_backup() {
 }
 
 #[tokio::test]
+async fn the_time_of_a_deletion_outlasts_the_last_backup() {
+    let mut world = World::new(4096).await;
+    let (repository, volume) = (world.open().await, live("db", 1));
+    let first = world.backup_as(&volume, &[]).await.unwrap().backup;
+    let last = world.backup_as(&volume, &[]).await.unwrap().backup;
+    let noticed = async || {
+        repository.census("a").await.unwrap().record(&[]).await.unwrap();
+        Deletions::new(&repository).since(&first).await.unwrap().unwrap()
+    };
+    let before = noticed().await;
+    world.prune_with(PruneOptions { forget: vec![last.id], ..Default::default() }).await.unwrap();
+    assert_eq!(noticed().await, before);
+}
+
+#[tokio::test]
 async fn a_volume_with_a_directory_takes_no_other_of_its_cluster() {
     let mut deleted = World::new(4096).await;
     deleted.backup_as(&live("db", 1), &[]).await.unwrap();
