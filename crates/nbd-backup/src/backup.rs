@@ -30,7 +30,7 @@ use crate::limits::{CHECKPOINT_INTERVAL, READS_MAX, UPLOADS_MAX};
 use crate::lock::Lock;
 use crate::manifest::{ManifestName, Remaining};
 use crate::repository::VolumeStore;
-use crate::{Backup, Error, Home, Progress, Repository, Result, Settings, Snapshot, Source};
+use crate::{Backup, Error, Home, Job, Progress, Repository, Result, Settings, Snapshot, Source};
 
 /// What to back up, and how.
 #[derive(Debug, Clone)]
@@ -52,6 +52,8 @@ pub struct BackupOptions {
     pub saves_memory: bool,
     /// Records that a job of the cluster makes the backup.
     pub by_job: bool,
+    /// Records which job that is, and implies `by_job`.
+    pub job: Option<Job>,
 }
 
 /// The outcome of a complete backup.
@@ -124,6 +126,7 @@ impl BackupOptions {
             checkpoint_interval: CHECKPOINT_INTERVAL,
             saves_memory: false,
             by_job: false,
+            job: None,
         }
     }
 

@@ -43,6 +43,7 @@ pub use progress::Progress;
 pub use prune::{PruneOptions, PruneReport};
 pub use reader::{Reader, Region};
 pub use repository::Repository;
+pub use retention::{Job, JobFilter};
 pub use runs::{Census, Deletions};
 pub use source::{ChangedRange, Changes, GroupSource, Snapshot, Source, SourceError};
 

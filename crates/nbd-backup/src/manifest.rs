@@ -18,7 +18,7 @@ use crate::map::Table;
 use crate::piece::{Place, Role};
 use crate::repository::{VolumeStore, read_sealed, seal};
 use crate::retention::kept_by;
-use crate::{Damage, Error, Group, Id, Repository, Result, Snapshot, VolumeId};
+use crate::{Damage, Error, Group, Id, Job, Repository, Result, Snapshot, VolumeId};
 
 const PARTIAL: &str = ".partial";
 
@@ -40,9 +40,12 @@ pub struct Backup {
     /// Whether a user has chosen the snapshot, which then does not belong to the repository.
     #[serde(default)]
     pub chosen: bool,
-    /// Whether a job of the cluster has made the backup.
+    /// Whether a job of the cluster has made the backup. The timers of earlier releases need this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) by_job: bool,
+    pub by_job: bool,
+    /// Which job that was. Earlier releases neither write nor read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<Job>,
     /// Where the next backup continues to read back packs.
     #[serde(default)]
     pub(crate) read_back: u32,

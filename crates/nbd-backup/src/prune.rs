@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use nbd_model::Schedule;
 
 use crate::error::catch_damage;
@@ -17,7 +18,7 @@ use crate::lock::Lock;
 use crate::manifest::{ManifestName, indexes};
 use crate::pack::Mark;
 use crate::repository::VolumeStore;
-use crate::{Backup, Deletions, Error, Id, Progress, Repository, Result, VolumeId};
+use crate::{Backup, Deletions, Error, Id, JobFilter, Progress, Repository, Result, VolumeId};
 
 /// A store rounds its times down by up to this much.
 const STORE_CLOCK_STEP: Duration = Duration::from_secs(2);
@@ -33,11 +34,16 @@ pub struct PruneOptions {
     pub keep_yearly: usize,
     /// Deletes all backups of a volume that runs have missed for this long.
     pub keep_deleted: Option<Duration>,
-    /// The rules of others who back up the volume. What one of them keeps, stays.
+    /// The zone in which the rules count hours, days and longer periods. Default: UTC.
+    pub time_zone: Option<TimeZone>,
+    /// Further rules for the same backups. What one of them keeps, stays.
     pub also_keep: Vec<Self>,
-    /// If set, the rules see only the backups of jobs, or only the others. A job and a timer do not
-    /// know each other's rules.
+    /// If set, the rules see only the backups of the cluster with this ID.
+    pub cluster: Option<String>,
+    /// If set, the rules see only the backups of jobs, or only the others.
     pub by_job: Option<bool>,
+    /// If set, the rules see only the backups that this selects.
+    pub job: Option<JobFilter>,
     /// No rule deletes these backups.
     pub spare: Vec<Id>,
     /// Deletes these backups, even the newest or a damaged one.
@@ -171,7 +177,7 @@ impl Prune<'_> {
         }
 
         let ended = self.ended_clusters(&kept, partial.as_ref(), now).await?;
-        let has_ended = |it: &Backup| ended.contains(&it.snapshot.cluster);
+        let has_ended = |it: &Backup| ended.contains(&it.snapshot.cluster) && options.sees(it);
         let mut expired = options.expired(&kept, |it| !has_ended(it));
         if let Some(newest) = kept.last().filter(|_| !expired.is_empty()) {
             // A broken backup must not displace the ones that still restore.
@@ -190,7 +196,8 @@ impl Prune<'_> {
             }
             let mut old = groups.expired(&kept, options);
             // The damage can be in another volume. A run has just checked the group that it spares.
-            let latest = kept.iter().rfind(|it| groups.complete.contains(&it.id));
+            let latest =
+                kept.iter().rfind(|it| groups.complete.contains(&it.id) && options.sees(it));
             if let Some(latest) = latest
                 && !options.spare.contains(&latest.id)
                 && !old.is_subset(&groups.marked)
@@ -207,7 +214,7 @@ impl Prune<'_> {
                 }
             }
         }
-        expired.extend(kept.iter().filter(|it| has_ended(it) && options.sees(it)).map(|it| it.id));
+        expired.extend(kept.iter().filter(|it| has_ended(it)).map(|it| it.id));
         expired.retain(|id| !marked.contains(id) && !options.spare.contains(id));
         let is_read = |it: &&Backup| leased.contains(it.id) && expired.remove(&it.id);
         self.report.leased = kept.iter().filter(is_read).cloned().collect();

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use jiff::tz::Offset;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use nbd_model::schedule::SCHEDULE_KEPT_MAX;
-use nbd_model::{InvalidSchedule, Schedule};
+use nbd_model::{InvalidSchedule, Period, Schedule};
+use serde::{Deserialize, Serialize};
 
 use crate::lock::Lock;
 use crate::repository::VolumeStore;
@@ -16,6 +18,45 @@ const KEEP: &str = ".keep";
 
 const RULES: &str = "use last:N, hourly:N, daily:N, weekly:N, monthly:N or yearly:N, as in \
                      \"daily:14 weekly:8\"";
+
+/// What a manifest records about the job that has made it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Job {
+    pub name: String,
+    /// Tells the job from a removed one with its name. Earlier releases do not record it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created: Option<Timestamp>,
+    /// The job's settings at the time of the backup.
+    pub settings: serde_json::Value,
+}
+
+/// Selects backups by the job that has made them.
+#[derive(Debug, Clone)]
+pub enum JobFilter {
+    /// Those that the rules of this job may delete.
+    Own(Box<Job>),
+    /// Those of each job that has had this name.
+    Named(String),
+    /// Those that a job of an earlier release has made. They do not say which job that was.
+    Unknown,
+}
+
+impl JobFilter {
+    fn selects(&self, backup: &Backup) -> bool {
+        match (self, &backup.job) {
+            // A name alone must not hand the archive of a removed job to shorter rules. With the
+            // same settings, a new job deletes only what the removed one would have deleted.
+            (Self::Own(job), Some(maker)) => {
+                job.name == maker.name
+                    && (job.created == maker.created || job.settings == maker.settings)
+            }
+            (Self::Named(name), Some(maker)) => *name == maker.name,
+            (Self::Unknown, None) => backup.by_job,
+            (Self::Own(_) | Self::Named(_), None) | (Self::Unknown, Some(_)) => false,
+        }
+    }
+}
 
 impl PruneOptions {
     /// Parses the rules of a [`Schedule`], together with `last:N` and `yearly:N`.
@@ -78,8 +119,11 @@ impl PruneOptions {
         self.keep.is_some_and(|it| !it.is_none()) || self.keep_last > 0 || self.keep_yearly > 0
     }
 
+    /// Whether the rules count `backup`, and may delete it.
     pub(crate) fn sees(&self, backup: &Backup) -> bool {
-        self.by_job.is_none_or(|by_job| by_job == backup.by_job)
+        self.cluster.as_ref().is_none_or(|cluster| *cluster == backup.snapshot.cluster)
+            && self.by_job.is_none_or(|by_job| by_job == backup.by_job)
+            && self.job.as_ref().is_none_or(|job| job.selects(backup))
     }
 
     /// `None` if someone keeps the backups of deleted volumes forever.
@@ -110,21 +154,27 @@ impl PruneOptions {
     }
 
     fn expired_of_volume(&self, backups: &[&Backup]) -> Vec<Id> {
-        let mut kept = Vec::from_iter(backups.iter().rev().take(self.keep_last.max(1)));
+        let mut kept = Vec::from_iter(backups.iter().copied().rev().take(self.keep_last.max(1)));
         // The next backup builds on this one, even if a chosen snapshot is newer.
-        kept.extend(backups.iter().rfind(|backup| !backup.chosen));
-        let mut years = BTreeSet::new();
-        let is_first = |it: &&&Backup| years.insert(Offset::UTC.to_datetime(it.time()).year());
-        let firsts = Vec::from_iter(backups.iter().filter(is_first));
-        kept.extend(firsts.into_iter().rev().take(self.keep_yearly));
+        kept.extend(backups.iter().copied().rfind(|backup| !backup.chosen));
+        let zone = &self.time_zone.clone().unwrap_or(TimeZone::UTC);
+        let local = |time| zone.to_datetime(time);
+        kept.extend(firsts(backups, self.keep_yearly, |time| local(time).year()));
+        for (period, count) in self.keep.unwrap_or_default().rules() {
+            kept.extend(match period {
+                Period::Hourly => firsts(backups, count, |time| start_of_hour(zone, time)),
+                Period::Daily => firsts(backups, count, |time| local(time).date()),
+                Period::Weekly => firsts(backups, count, |time| {
+                    let week = local(time).date().iso_week_date();
+                    (week.year(), week.week())
+                }),
+                Period::Monthly => {
+                    firsts(backups, count, |time| local(time).date().first_of_month())
+                }
+            });
+        }
         let kept = BTreeSet::from_iter(kept.into_iter().map(|backup| backup.id));
-
-        let unix_ms = |it: &&Backup| u64::try_from(it.time().as_millisecond()).unwrap_or(0);
-        let expired = match self.keep.filter(|schedule| !schedule.is_none()) {
-            Some(schedule) => schedule.expired(backups.to_vec(), unix_ms),
-            None => backups.to_vec(),
-        };
-        expired.into_iter().map(|backup| backup.id).filter(|id| !kept.contains(id)).collect()
+        backups.iter().map(|backup| backup.id).filter(|id| !kept.contains(id)).collect()
     }
 }
 
@@ -169,6 +219,24 @@ impl VolumeStore {
     pub(crate) fn keep_path(&self, backup: Id) -> String {
         self.path(&format!("backups/{backup}{KEEP}"))
     }
+}
+
+/// The first backup of each of the last `count` periods that have one.
+fn firsts<'a, P: Ord>(
+    backups: &[&'a Backup],
+    count: usize,
+    period_of: impl Fn(Timestamp) -> P,
+) -> Vec<&'a Backup> {
+    let mut seen = BTreeSet::new();
+    let mut firsts = backups.to_vec();
+    firsts.retain(|backup| seen.insert(period_of(backup.time())));
+    firsts.split_off(firsts.len().saturating_sub(count))
+}
+
+/// In Unix seconds, so that an hour which the change of clocks repeats counts as two.
+fn start_of_hour(zone: &TimeZone, time: Timestamp) -> i64 {
+    let local = zone.to_datetime(time);
+    time.as_second() - i64::from(local.minute()) * 60 - i64::from(local.second())
 }
 
 /// The backup that an object in `backups/` marks as kept.

@@ -3,9 +3,11 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use jiff::tz::TimeZone;
+
 use super::small_history;
 use crate::testing::{CHUNK, Fault, World, noise};
-use crate::{Error, Leases, PruneOptions, Source as _};
+use crate::{Error, Job, JobFilter, Leases, PruneOptions, Source as _};
 
 #[tokio::test]
 async fn last_and_yearly_add_to_the_other_rules() {
@@ -37,7 +39,7 @@ async fn last_and_yearly_add_to_the_other_rules() {
 }
 
 #[tokio::test]
-async fn what_another_job_keeps_stays() {
+async fn what_further_rules_keep_stays() {
     let world = World::new(4096).await;
     for _ in 0..4 {
         world.backup().await.unwrap();
@@ -46,6 +48,105 @@ async fn what_another_job_keeps_stays() {
     for (own, other, kept) in [(1, PruneOptions::default(), 4), (1, last(3), 3), (2, last(1), 2)] {
         let options = PruneOptions { also_keep: vec![other], ..last(own) };
         assert_eq!(world.prune_with(options).await.unwrap().kept, kept);
+    }
+}
+
+#[tokio::test]
+async fn rules_count_the_periods_of_their_time_zone() {
+    // Each case has four times in UTC, and the backups that stay.
+    for (zone, rules, times, kept) in [
+        // 01:30 on four nights. Summer time starts after the second.
+        (
+            "Europe/Berlin",
+            "daily:7",
+            "2027-03-27T00:30 2027-03-28T00:30 2027-03-28T23:30 2027-03-29T23:30",
+            &[0, 1, 2, 3][..],
+        ),
+        // The clocks show 02:30 twice.
+        (
+            "Europe/Berlin",
+            "hourly:7",
+            "2027-10-31T00:30 2027-10-31T01:30 2027-10-31T01:40 2027-10-31T02:30",
+            &[0, 1, 3],
+        ),
+        (
+            "Asia/Kolkata",
+            "hourly:7",
+            "2027-01-01T00:20 2027-01-01T00:40 2027-01-01T01:10 2027-01-01T01:20",
+            &[0, 1, 3],
+        ),
+        (
+            "Asia/Tokyo",
+            "weekly:1",
+            "2027-01-02T17:00 2027-01-03T17:00 2027-01-04T17:00 2027-01-05T17:00",
+            &[1, 3],
+        ),
+        (
+            "America/New_York",
+            "monthly:1",
+            "2027-01-31T03:00 2027-02-01T03:00 2027-02-02T03:00 2027-02-03T03:00",
+            &[2, 3],
+        ),
+        (
+            "Asia/Tokyo",
+            "yearly:1",
+            "2026-12-30T17:00 2026-12-31T17:00 2027-01-01T17:00 2027-01-02T17:00",
+            &[1, 3],
+        ),
+    ] {
+        let world = World::new(4096).await;
+        for time in times.split(' ') {
+            world.volume.edit(|it| it.clock = format!("{time}Z").parse().unwrap());
+            world.backup().await.unwrap();
+        }
+        let (all, time_zone) = (world.backups().await, Some(TimeZone::get(zone).unwrap()));
+        let options = PruneOptions { time_zone, ..PruneOptions::keeping(rules).unwrap() };
+        world.prune_with(options).await.unwrap();
+        let left = world.backups().await;
+        assert!(
+            left.iter().map(|it| it.id).eq(kept.iter().map(|at| all[*at].id)),
+            "{zone} {rules}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn rules_see_only_the_backups_of_their_job() {
+    let job = |name: &str, created: i64, settings: &str| Job {
+        name: name.to_owned(),
+        created: jiff::Timestamp::from_second(created).ok(),
+        settings: settings.into(),
+    };
+    let mut world = World::new(4096).await;
+    // The jobs of an earlier release have made the first two backups, and a timer the last two.
+    let makers = [
+        (true, None),
+        (true, Some(job("a", 1, "x"))),
+        (true, Some(job("b", 1, "x"))),
+        (false, None),
+    ];
+    for maker in makers {
+        (world.options.by_job, world.options.job) = maker;
+        world.backup().await.unwrap();
+        world.backup().await.unwrap();
+    }
+    let all = world.backups().await;
+    let own = |name, created, settings| JobFilter::Own(Box::new(job(name, created, settings)));
+    for (filter, deleted) in [
+        (own("a", 1, "x"), Some(2)),
+        (own("a", 1, "replaced"), Some(2)),
+        (own("a", 2, "x"), Some(2)),
+        (own("a", 2, "added again"), None),
+        (own("c", 1, "x"), None),
+        (JobFilter::Named("b".to_owned()), Some(4)),
+        (JobFilter::Unknown, Some(0)),
+    ] {
+        let (world, job) = (world.fork(), Some(filter.clone()));
+        let options = PruneOptions { keep_last: 1, job, ..PruneOptions::default() };
+        let report = world.prune_with(options).await.unwrap();
+        let expected = deleted.map(|at: usize| all[at].id);
+        assert!(report.deleted.iter().map(|it| it.id).eq(expected), "{filter:?}");
+        world.restore_all().await;
     }
 }
 

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::record::{Jobs, Outcome, StoredJob};
+use super::record::{Outcome, StoredJob};
 use super::schedule::period;
 use super::tally::Tally;
 use super::topic;
@@ -151,7 +151,7 @@ impl Pass {
         if has_recorded && queue.lock().waiting.is_empty() {
             return Ok(());
         }
-        let rules = api.stored::<Jobs>().rules(settings)?;
+        let rules = self.job.rules()?;
         // With one holder for all runners, none waits for the locks of a dead one.
         let repository = repositories::open(api, &settings.repository).await?.with_holder(&subject);
         let caller = Principal { project: None, name: subject.clone() };

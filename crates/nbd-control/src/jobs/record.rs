@@ -6,14 +6,14 @@ use jiff::Timestamp;
 use nbd_api::job::{JobRun, JobSettings};
 use nbd_api::text::clipped;
 use nbd_api::{ProblemType, Volume};
-use nbd_backup::PruneOptions;
+use nbd_backup::{Job, PruneOptions};
 use nbd_copy::backup::JobRules;
 use nbd_copy::human::one_line;
 use nbd_model::cluster_map::RecordKind;
 use serde::{Deserialize, Serialize};
 
 use super::coverage::Coverage;
-use super::schedule::{Schedule, period};
+use super::schedule::{Schedule, period, time_zone};
 use crate::service::problem::ErrorResponse;
 use crate::service::records::{Record, check_name};
 
@@ -34,6 +34,9 @@ pub(super) struct Jobs {
 #[serde(default)]
 pub(super) struct StoredJob {
     pub(super) settings: JobSettings,
+    /// When the job got its name. New settings keep it, but an earlier release drops it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) created: Option<Timestamp>,
     /// When the job got these settings.
     pub(super) added: Timestamp,
     /// The number of the run that has started last, and its time.
@@ -98,26 +101,6 @@ impl Jobs {
         self.jobs.iter().filter(move |job| job.settings.repository == repository)
     }
 
-    /// The other jobs that can back up a volume of `job` into the same repository.
-    pub(super) fn overlapping<'a>(&'a self, job: &'a JobSettings) -> Vec<&'a JobSettings> {
-        let agrees = |other: &JobSettings| {
-            job.labels.iter().all(|(name, it)| other.labels.get(name).is_none_or(|own| own == it))
-        };
-        let all = self.using(&job.repository).map(|other| &other.settings);
-        all.filter(|other| other.name != job.name && agrees(other)).collect()
-    }
-
-    pub(super) fn rules(&self, job: &JobSettings) -> Result<JobRules, ErrorResponse> {
-        let mut others = Vec::new();
-        for other in self.overlapping(job) {
-            others.push((other.labels.clone(), retention(other)?));
-        }
-        // The default age suits daily backups, and would raise a false alarm for rarer ones.
-        let hours = period(job).as_hours();
-        let max_age = (hours > 24).then(|| format!("{}h", 2 * hours));
-        Ok(JobRules { max_age, labels: job.labels.clone(), keep: retention(job)?, others })
-    }
-
     /// Returns the settings that the job had before.
     pub(super) fn add(
         &mut self,
@@ -146,7 +129,7 @@ impl Jobs {
         }
         let (settings, coverage) = (settings.clone(), Coverage::new(now));
         let job = StoredJob { settings, added: now, started: now, coverage, ..Default::default() };
-        self.jobs.push(job);
+        self.jobs.push(StoredJob { created: Some(now), ..job });
         self.jobs.sort_by(|a, b| a.name().cmp(b.name()));
         Ok(None)
     }
@@ -155,6 +138,23 @@ impl Jobs {
 impl StoredJob {
     pub(super) fn name(&self) -> &str {
         &self.settings.name
+    }
+
+    pub(super) fn rules(&self) -> Result<JobRules, ErrorResponse> {
+        let settings = &self.settings;
+        let recorded = serde_json::json!(settings);
+        let job = Job { name: settings.name.clone(), created: self.created, settings: recorded };
+        let mut keep = retention(settings)?;
+        keep.time_zone = time_zone(settings);
+        if keep.time_zone.is_none() {
+            // The periods of another zone would select the wrong backups.
+            tracing::warn!(job = %job.name, "no backup expires: this machine lacks the time zone");
+            keep = PruneOptions::default();
+        }
+        // The default age suits daily backups, and would raise a false alarm for rarer ones.
+        let hours = period(settings).as_hours();
+        let max_age = (hours > 24).then(|| format!("{}h", 2 * hours));
+        Ok(JobRules { job, labels: settings.labels.clone(), keep, max_age })
     }
 
     pub(super) const fn run_id(&self) -> RunId {

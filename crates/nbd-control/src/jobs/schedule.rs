@@ -24,12 +24,12 @@ impl Schedule {
     pub(super) fn of(settings: &JobSettings) -> Result<Self, ErrorResponse> {
         let invalid = |field: &str, detail: &str| ErrorResponse::invalid(field, detail);
         match (&settings.at, settings.every_seconds, &settings.time_zone) {
-            (Some(at), None, zone) => {
+            (Some(at), None, _) => {
                 let time = parse_time(at)
                     .ok_or_else(|| invalid("/at", "must be a time from 00:00 to 23:59"))?;
-                let zone = zone.as_deref().map_or(Ok(TimeZone::UTC), TimeZone::get);
                 let unknown = "is no known time zone: use a name such as Europe/Berlin";
-                Ok(Self::Daily(time, zone.map_err(|_| invalid("/time_zone", unknown))?))
+                let zone = time_zone(settings).ok_or_else(|| invalid("/time_zone", unknown))?;
+                Ok(Self::Daily(time, zone))
             }
             (None, Some(_), Some(_)) => Err(invalid("/time_zone", "only applies to a time of day")),
             (None, Some(seconds), None) if EVERY_SECONDS.contains(&seconds) => {
@@ -66,6 +66,11 @@ impl Schedule {
 /// The usual time between two runs.
 pub(super) fn period(settings: &JobSettings) -> SignedDuration {
     SignedDuration::from_secs(settings.every_seconds.unwrap_or(86_400).cast_signed())
+}
+
+/// The zone of a job's start time and of its rules. `None` if this machine does not know it.
+pub(super) fn time_zone(settings: &JobSettings) -> Option<TimeZone> {
+    settings.time_zone.as_deref().map_or(Ok(TimeZone::UTC), TimeZone::get).ok()
 }
 
 fn parse_time(text: &str) -> Option<Time> {

@@ -38,21 +38,7 @@ pub(super) fn view(api: &Api, mut job: StoredJob, volumes: Option<u64>) -> Job {
     if let Some(count) = volumes {
         job.matches_nothing = count == 0 && !settings.labels.is_empty();
     }
-    let mut warnings = Vec::from_iter(health::of_job(&job, now).into_iter().map(|it| it.message));
-    for other in api.stored::<Jobs>().overlapping(&settings) {
-        if other.keep != settings.keep
-            || other.keep_deleted_seconds != settings.keep_deleted_seconds
-        {
-            // Both jobs get the same text, so that a list shows it once.
-            let mut names = [settings.name.as_str(), other.name.as_str()];
-            names.sort_unstable();
-            warnings.push(format!(
-                "jobs {} keep different backups in one repository: a volume of both keeps what \
-                 either one keeps",
-                names.join(" and ")
-            ));
-        }
-    }
+    let warnings = health::of_job(&job, now).into_iter().map(|it| it.message).collect();
     let open = job.runs.iter().find(|(_, state)| state.is_open());
     Job {
         settings,

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use nbd_api::{CopyKind, LAST_BACKUP_LABEL, Labels, UpdateVolume, Volume, VolumeSettings};
+use nbd_api::{CopyKind, LAST_BACKUP_LABEL, UpdateVolume, Volume, VolumeSettings};
 use nbd_api_client::{RETRY_DELAY, requests};
 use nbd_backup::store::StoreErrorKind;
 use nbd_backup::{
-    Backup, BackupOptions, BackupReport, Error, Homes, LiveVolume, PruneOptions, Repository,
-    VolumeId,
+    Backup, BackupOptions, BackupReport, Error, Homes, JobFilter, LiveVolume, PruneOptions,
+    Repository, VolumeId,
 };
 
 use super::identity::{RESTORED_LABEL, live, origin, restored};
@@ -160,11 +160,15 @@ impl<'a> Shared<'a> {
         VolumeSource::new(cluster, &self.cluster_id, volume, self.repository.id(), self.why_unfit())
     }
 
-    /// The rules of the other jobs that cover a volume with these labels.
-    fn also_keep(&self, labels: &Labels) -> Vec<PruneOptions> {
-        let covers = |wanted: &Labels| wanted.iter().all(|(name, it)| labels.get(name) == Some(it));
-        let others = self.job.into_iter().flat_map(|job| &job.others);
-        others.filter(|(wanted, _)| covers(wanted)).map(|(_, keep)| keep.clone()).collect()
+    /// Restricts `rules` to the backups that this job, or else `nbdctl backup`, has made in this
+    /// cluster. The rules for all other backups are unknown here.
+    fn for_own_backups(&self, rules: PruneOptions) -> PruneOptions {
+        PruneOptions {
+            cluster: Some(self.cluster_id.clone()),
+            by_job: Some(self.job.is_some()),
+            job: self.job.map(|rules| JobFilter::Own(Box::new(rules.job.clone()))),
+            ..rules
+        }
     }
 }
 
@@ -227,9 +231,7 @@ impl Run<'_> {
             // A run can back up several snapshots of one volume, and reports them all.
             let reported = self.reports.iter().map(|it| &it.backup);
             let spare = reported.filter(|it| it.volume == *name).map(|it| it.id).collect();
-            let also_keep = shared.also_keep(&volume.labels);
-            let by_job = Some(shared.job.is_some());
-            let options = PruneOptions { spare, also_keep, by_job, ..keep.clone() };
+            let options = shared.for_own_backups(PruneOptions { spare, ..keep.clone() });
             let state = self.state_directory();
             let pruned = prune(repository, directory, name, &options, state, progress).await;
             if let Err(failure) = pruned {
@@ -288,7 +290,7 @@ impl Run<'_> {
             snapshot,
             read_back: true,
             saves_memory: shared.job.is_some(),
-            by_job: shared.job.is_some(),
+            job: shared.job.map(|rules| rules.job.clone()),
             full: cluster.options.restart,
             ..BackupOptions::new(&volume.name, settings)
         };
@@ -380,15 +382,14 @@ impl Run<'_> {
             failure.note("the backups are complete; only the record of deleted volumes has failed")
         })?;
         let Some(time) = shared.keep.and_then(|keep| keep.keep_deleted) else { return Ok(()) };
-        let (keep_deleted, by_job) = (Some(time), Some(shared.job.is_some()));
-        let mut options = PruneOptions { keep_deleted, by_job, ..PruneOptions::default() };
+        let rules = PruneOptions { keep_deleted: Some(time), ..PruneOptions::default() };
+        let options = shared.for_own_backups(rules);
         for (directory, name, settings) in deleted {
-            // Another job, with another time, may be in charge of the other volumes.
+            // Another timer, with another time, may be in charge of the other volumes.
             let labels = &self.selection.labels;
             if labels.iter().any(|(label, value)| settings.labels.get(label) != Some(value)) {
                 continue;
             }
-            options.also_keep = shared.also_keep(&settings.labels);
             let state = self.state_directory();
             let pruned = prune(repository, directory, &name, &options, state, progress).await;
             if let Err(failure) = pruned {

@@ -2,7 +2,7 @@
 
 use nbd_api::{Labels, Volume};
 use nbd_api_client::requests;
-use nbd_backup::{BackupReport, PruneOptions, Repository};
+use nbd_backup::{BackupReport, Job, PruneOptions, Repository};
 
 use super::identity::origin;
 use super::incremental::Shared;
@@ -13,12 +13,12 @@ use crate::{Call, Failure, ManagedCluster, Outcome};
 /// Which volumes a job covers, and which of their backups stay.
 #[derive(Debug, Clone, Default)]
 pub struct JobRules {
+    /// Each backup records this, and `keep` applies only to the job's own.
+    pub job: Job,
     pub labels: Labels,
     pub keep: PruneOptions,
     /// Becomes the maximum age of the backups of each volume that has none.
     pub max_age: Option<String>,
-    /// The same of the repository's other jobs. No job deletes a backup that another keeps.
-    pub others: Vec<(Labels, PruneOptions)>,
 }
 
 /// How the backup of one volume has ended.

@@ -70,7 +70,7 @@ struct AddArgs {
     /// Run each day at this time.
     #[arg(long, value_name = "HH:MM")]
     at: Option<String>,
-    /// The time zone of --at, such as Europe/Berlin. Default: UTC.
+    /// The time zone of --at and of the periods of --keep, such as Europe/Berlin. Default: UTC.
     #[arg(long, alias = "timezone", value_name = "ZONE", conflicts_with = "every")]
     time_zone: Option<String>,
     /// Run at this interval, such as 1h.
@@ -83,17 +83,18 @@ struct AddArgs {
     /// Back up all volumes of the job as of one instant. They can be at most 64.
     #[arg(long)]
     together: bool,
-    /// Delete the backups that no rule keeps: last:N, hourly:N, daily:N, weekly:N, monthly:N and
-    /// yearly:N. Default: keep all.
+    /// Delete this job's backups that no rule keeps: last:N, hourly:N, daily:N, weekly:N, monthly:N
+    /// and yearly:N. Default: keep all.
     #[arg(long, value_name = "SCHEDULE")]
     keep: Option<String>,
-    /// Delete all backups of a volume this long after its deletion, such as 90d. Default: never.
+    /// Delete this job's backups of a volume this long after its deletion, such as 90d.
+    /// Default: never.
     #[arg(long, value_name = "TIME", value_parser = parse_keep_deleted)]
     keep_deleted: Option<HumanDuration>,
     /// Read at most this many bytes a second from the volumes, such as 50MiB.
     #[arg(long, value_name = "RATE", value_parser = nbd_api_client::parse_bandwidth)]
     limit_rate: Option<u64>,
-    /// If the job exists, replace all its settings with these.
+    /// If the job exists, replace all its settings with these. Its backups follow the new rules.
     #[arg(long)]
     replace: bool,
 }

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use jiff::tz::TimeZone;
 use nbd_backup::store::{Location, StoreError, StoreErrorKind};
 use nbd_backup::{Error, PruneOptions, Repository};
 use nbd_copy::{At, BackupChoice};
@@ -110,15 +111,26 @@ pub(crate) struct KeepFlags {
     /// Delete all backups of a volume this long after its deletion, such as 90d. Default: never.
     #[arg(long, value_name = "TIME", value_parser = parse_keep_deleted)]
     keep_deleted: Option<HumanDuration>,
+
+    /// The time zone in which --keep counts days and other periods, such as Europe/Berlin.
+    /// Default: UTC.
+    #[arg(long, alias = "timezone", value_name = "ZONE", requires = "keep")]
+    #[arg(value_parser = parse_time_zone)]
+    time_zone: Option<TimeZone>,
 }
 
 impl KeepFlags {
     /// `None` if no flag is set.
     pub(crate) fn get(&self) -> Option<PruneOptions> {
         let keep_deleted = self.keep_deleted.map(HumanDuration::get);
-        let options = PruneOptions { keep_deleted, ..self.keep.clone().unwrap_or_default() };
+        let (time_zone, rules) = (self.time_zone.clone(), self.keep.clone().unwrap_or_default());
+        let options = PruneOptions { keep_deleted, time_zone, ..rules };
         (self.keep.is_some() || keep_deleted.is_some()).then_some(options)
     }
+}
+
+fn parse_time_zone(name: &str) -> Result<TimeZone, &'static str> {
+    TimeZone::get(name).map_err(|_| "this is no known time zone: use a name such as Europe/Berlin")
 }
 
 /// Users of restic and Borg write `6m` for six months. Six minutes would cost them last backups.

@@ -5,5 +5,6 @@ mod commands;
 mod long;
 mod outages;
 mod projects;
+mod retention;
 mod support;
 mod together;

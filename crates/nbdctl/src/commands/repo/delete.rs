@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nbd_backup::{Id, PruneOptions, PruneReport, Repository, VolumeId};
+use nbd_backup::{Id, JobFilter, PruneOptions, PruneReport, Repository, VolumeId};
 use nbd_copy::{FailedVolumes, repository};
 use serde_json::{Value, json};
 
@@ -20,8 +20,12 @@ use crate::user_dirs::state_directory;
 A rule such as daily:14 keeps the first backup of each of the last 14 days that have one. The newest
 backup of a volume stays, even if the volume was deleted, unless --keep-deleted is set.
 
+The rules apply to the backups of all jobs and all clusters, unless you select some. `repo list`
+shows the job and the cluster of each backup.
+
 Examples:
   nbdctl repo prune s3://bucket/prod --keep 'daily:14 weekly:8' --dry-run
+  nbdctl repo prune s3://bucket/prod --job archive --keep yearly:7
   nbdctl repo prune s3://bucket/prod             # only what failed runs have left")]
 pub(super) struct PruneArgs {
     #[command(flatten)]
@@ -29,6 +33,18 @@ pub(super) struct PruneArgs {
 
     #[command(flatten)]
     keep: KeepFlags,
+
+    /// Apply the rules only to the backups of this job, even if it was removed.
+    #[arg(long, value_name = "NAME")]
+    job: Option<String>,
+
+    /// Apply the rules only to the backups of jobs that did not record their names.
+    #[arg(long, conflicts_with = "job")]
+    unknown_job: bool,
+
+    /// Apply the rules only to the backups of the cluster with this ID.
+    #[arg(long, value_name = "ID")]
+    cluster_id: Option<String>,
 
     /// Only show what would be deleted.
     #[arg(long)]
@@ -87,8 +103,13 @@ impl PruneArgs {
         progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
         let (repository, volumes) = self.selection.open_with(false).await?;
-        let mut options =
-            PruneOptions { dry_run: self.dry_run, ..self.keep.get().unwrap_or_default() };
+        let named = self.job.clone().map(JobFilter::Named);
+        let mut options = PruneOptions {
+            job: named.or(self.unknown_job.then_some(JobFilter::Unknown)),
+            cluster: self.cluster_id.clone(),
+            dry_run: self.dry_run,
+            ..self.keep.get().unwrap_or_default()
+        };
         let state = state_directory().ok();
         let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
         for ListedVolume { id, name, listing, .. } in &volumes {

@@ -16,6 +16,7 @@ pub(super) const HELP: &str = "\
 TIME is the time of the content. STORED is the space that a backup needs, most of which it shares
 with others. ADDED is the part that it uploaded. IDENTITY stays the same after a rename or a
 restore, and differs for a new volume with an old name. Backups with one GROUP show one instant.
+Only the rules of its JOB in its CLUSTER let a backup expire. `nbdctl backup` has no JOB.
 
 Examples:
   nbdctl repo list                    # the repositories of the cluster; see also `repo backups`
@@ -59,7 +60,7 @@ pub(super) async fn run(
         let left = ["ID", "VOLUME", "TIME"].map(Column::left);
         let right = ["AGE", "SIZE", "STORED", "ADDED"].map(Column::right);
         let rows = backups.map(|backup| row(&out, backup)).collect();
-        let added = ["IDENTITY", "KEPT", "GROUP"].map(Column::left);
+        let added = ["IDENTITY", "KEPT", "GROUP", "JOB", "CLUSTER"].map(Column::left);
         progress.clear();
         out.print_rows(left.into_iter().chain(right).chain(added).collect(), rows)?;
     }
@@ -95,6 +96,15 @@ fn row(out: &Output, (volume, backup): (&ListedVolume, &Backup)) -> Vec<Cell> {
         identity.into(),
         kept.to_owned().into(),
         backup.group.as_ref().map_or_else(Cell::none, |group| human::name(&group.id).into()),
+        match &backup.job {
+            Some(job) => human::name(&job.name).into(),
+            None if backup.by_job => "(unknown)".into(),
+            None => Cell::none(),
+        },
+        match backup.snapshot.cluster.as_str() {
+            "" => Cell::none(),
+            cluster => human::name(cluster).into(),
+        },
     ]
 }
 
@@ -110,6 +120,9 @@ fn entry((volume, backup): (&ListedVolume, &Backup)) -> Value {
         "added_bytes": backup.added_bytes,
         "identity": identity(volume, backup),
         "group": backup.group.as_ref().map(|group| &group.id),
+        "by_job": backup.by_job,
+        "job": backup.job.as_ref().map(|job| &job.name),
+        "cluster": backup.snapshot.cluster,
         "kept": volume.listing.kept.contains(&backup.id),
     })
 }

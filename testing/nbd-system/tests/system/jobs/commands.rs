@@ -275,13 +275,3 @@ fn a_restore_says_that_it_takes_a_volume_out_of_a_job() {
     shell.run("volume restore db --repo offsite --overwrite --wait");
     shell.wait("health", |it| warning(it, "volume_left_job").is_some_and(|it| it.contains("db")));
 }
-
-#[test]
-fn a_warning_about_two_jobs_is_listed_once() {
-    let (_site, shell) = Site::start();
-    shell.add_repository("repo");
-    shell.run("job add one --repo offsite --every 7d --keep last:1");
-    shell.run("job add two --repo offsite --every 7d --keep last:2");
-    let list = shell.run("job list");
-    assert_eq!(list.matches("keep different backups").count(), 1, "{list}");
-}

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::rc::Rc;
 
-use nbd_testkit::{Cluster, ServerProcess, nbdctl, noise, wait_for};
+use nbd_testkit::{Cluster, ClusterBuilder, ServerProcess, nbdctl, noise, wait_for};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -32,7 +32,16 @@ impl Site {
     }
 
     pub(super) fn with_flag(of_control: &str) -> (Self, Shell) {
-        let builder = SMALL_LOG.iter().fold(Cluster::builder(), |all, flag| all.argument(flag));
+        Self::from_builder(Cluster::builder(), of_control)
+    }
+
+    /// Gives all processes of the cluster an environment variable.
+    pub(super) fn with_variable(name: &str, value: &str) -> (Self, Shell) {
+        Self::from_builder(Cluster::builder().environment(name, value), "--allowed-host=test")
+    }
+
+    fn from_builder(builder: ClusterBuilder, of_control: &str) -> (Self, Shell) {
+        let builder = SMALL_LOG.iter().fold(builder, |all, flag| all.argument(flag));
         let mut cluster = builder.auto_create(false).environment("RUST_LOG", "info").start();
         cluster.wait_for_map();
         let control = cluster.control_with(&[of_control]);
