@@ -43,6 +43,7 @@ use crate::disk::failure::Failure;
 use crate::disk::log_thread::{LogHandle, LogJob};
 use crate::disk::space::NodeSpace;
 use crate::disk::space::keeper::SpaceKeeper;
+use crate::disk::space::shares::unclaimed_share;
 use crate::group::clock;
 use crate::group::disk_reads::DiskReadWatch;
 use crate::group::fetch::LogFetcher;
@@ -298,8 +299,8 @@ impl GroupTask {
             ControlEvent::Message(bytes) => self.step(ReplicaEvent::Message(bytes)),
             ControlEvent::Traces(notes) => self.trace.on_notes(notes),
             ControlEvent::Space { from, report } => {
-                let slots = report.file_slots.saturating_add(report.disk_slots);
-                self.parts.replica.set_free_bytes(from, slots.saturating_mul(CHUNK_BYTES));
+                let bytes = unclaimed_share(&report).saturating_mul(CHUNK_BYTES);
+                self.parts.replica.set_free_bytes(from, bytes);
                 self.space.on_report(from, *report, &self.handle)
             }
             ControlEvent::SpaceRecounted(recount) => self.space.on_recount(*recount),

@@ -40,7 +40,7 @@ pub(super) struct BacklogState {
     replay_expires: Timestamp,
     /// The smallest and the largest `data_bytes` since all members had the last checkpoint.
     data_range: (u64, u64),
-    /// The bytes that each member has last reported as free for new data.
+    /// The bytes that each member has last reported as free for new data of this shard.
     free_bytes: BTreeMap<ReplicaId, u64>,
 }
 
@@ -139,7 +139,7 @@ impl<R> ShardReplica<R> {
         &self.backlog.files
     }
 
-    /// Records how much space another member has for new data.
+    /// Records how much space another member has for new data of this shard.
     pub fn set_free_bytes(&mut self, peer: ReplicaId, bytes: u64) {
         // The margin is for the entries that no checkpoint has measured yet.
         self.backlog.free_bytes.insert(peer, bytes.saturating_sub(self.retention_bytes));

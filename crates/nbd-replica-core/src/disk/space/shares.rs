@@ -61,6 +61,13 @@ pub(super) fn offered_slots(report: &SpaceReport, free: u64) -> u64 {
     }
 }
 
+/// The slots that one shard may still fill at the sender of `report`. The shards of a node that
+/// returns replay at the same time, so none can count on all free space.
+pub(crate) fn unclaimed_share(report: &SpaceReport) -> u64 {
+    let free = report.file_slots.saturating_add(report.disk_slots);
+    offered_slots(report, free.saturating_sub(report.claimed_slots))
+}
+
 impl SpaceShares {
     /// Sets shares aside for `shards`, so that the first replica to start does not take all.
     pub fn new(shards: impl Iterator<Item = ShardId>) -> Self {
@@ -150,6 +157,15 @@ mod tests {
     use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
+
+    #[test]
+    fn a_replay_gets_its_share_of_the_unclaimed_slots() {
+        let (file_slots, disk_slots, claimed_slots) = (100, 900, 200);
+        let old =
+            SpaceReport { file_slots, disk_slots, claimed_slots, shards: 2, ..<_>::default() };
+        let new = SpaceReport { share: Some(WHOLE / 4), ..old };
+        assert_eq!([unclaimed_share(&old), unclaimed_share(&new)], [400, 200]);
+    }
 
     #[test]
     fn a_demand_takes_the_shares_of_idle_replicas_once_their_leaders_confirm() {
