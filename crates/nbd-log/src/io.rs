@@ -12,6 +12,7 @@
 //! of its directory.
 
 mod aligned;
+mod cached_reads;
 mod copy_on_write;
 mod disk;
 mod file;

@@ -51,6 +51,16 @@ pub const GATHER_BUFFERS_MAX: usize = 256;
 /// flight.
 pub const GATHER_BYTES_MAX: usize = 1 << 20;
 
+/// With this many calls in flight, the queue of a disk may be full. Few disks have less than 32
+/// places, and one read can take several.
+pub const CONGESTED_CALLS: usize = 8;
+
+/// A disk may hang if calls wait for it, and none has ended for this long.
+pub const CONGESTED_NANOS: u64 = 10_000_000;
+
+/// The longest range that a cached read looks up beyond its own. A MiB takes up to 10 µs.
+pub const READAHEAD_CHECK_BYTES_MAX: u64 = 2 << 20;
+
 const _: () = {
     assert!(BLOCK_BYTES.is_power_of_two());
     assert!(BATCH_BYTES_MAX.is_multiple_of(BLOCK_BYTES) && SCAN_BYTES.is_multiple_of(BLOCK_BYTES));

@@ -68,3 +68,11 @@ pub(crate) const LONG_WRITE: Duration = Duration::from_millis(100);
 
 /// The number of long writes that a node remembers. They cover at least six seconds.
 pub(crate) const LONG_WRITES_MAX: usize = 64;
+
+/// Threads of the blocking pool that read for clients. If the disk hangs, the rest of the pool's
+/// 128 threads still serve other work, such as the look-up of host names.
+pub(crate) const READ_THREADS_MAX: usize = 112;
+
+/// Those of [`READ_THREADS_MAX`] that read as a follower. The leader can take over such reads, so
+/// most threads stay with the shards that this node leads.
+pub(crate) const FOLLOWER_READ_THREADS_MAX: usize = 32;

@@ -3,7 +3,9 @@
 //! - [`aio`]: submits many disk writes with one system call.
 //! - [`attributes`]: keeps the access rights of a file that a rename replaces.
 //! - [`heap`]: returns freed memory to the operating system.
+//! - [`page_cache`]: tells whether a range of a file is cached.
 
 pub mod aio;
 pub mod attributes;
 pub mod heap;
+pub mod page_cache;

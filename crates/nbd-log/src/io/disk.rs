@@ -54,6 +54,11 @@ pub trait Disk: Send + Sync + Debug + 'static {
         Ok(None)
     }
 
+    /// Reads some stored block of the file past all caches, so that the caller can time the disk.
+    fn probe_read(&self, _name: &str) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Takes an exclusive lock on the file without waiting, or fails with `WouldBlock`. The lock is
     /// held until the guard is dropped or the process exits.
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>>;

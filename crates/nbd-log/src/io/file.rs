@@ -8,14 +8,16 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::UNIX_EPOCH;
 
-use rustix::fs::{Advice, FallocateFlags, OFlags};
+use rustix::fs::{Advice, FallocateFlags, OFlags, SeekFrom};
 use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 
+use super::aligned::AlignedBuf;
+use super::cached_reads::{CacheCheck, DiskLoad};
 use super::disk::{Disk, DiskFile, DiskLock, FileBirth, OpenMode, assert_aligned, assert_name};
 use super::file_system::FileSystem;
 use super::queue::WriteQueue;
 use crate::limits::{
-    FOLIO_BYTES_MAX, GATHER_BUFFERS_MAX, GATHER_BYTES_MAX, PARALLEL_WRITES_MIN,
+    BLOCK_BYTES, FOLIO_BYTES_MAX, GATHER_BUFFERS_MAX, GATHER_BYTES_MAX, PARALLEL_WRITES_MIN,
     WRITES_IN_FLIGHT_MAX,
 };
 
@@ -31,13 +33,15 @@ use crate::limits::{
 pub struct FileDisk {
     dir: PathBuf,
     direct: Arc<AtomicBool>,
+    load: Arc<DiskLoad>,
 }
 
 impl FileDisk {
     /// Opens a data directory, and durably creates it if it is missing.
     pub fn open(dir: &Path) -> io::Result<Self> {
         create_dir_durably(dir)?;
-        Ok(Self { dir: dir.to_owned(), direct: Arc::new(AtomicBool::new(true)) })
+        let (direct, load) = (Arc::new(AtomicBool::new(true)), Arc::new(DiskLoad::new()));
+        Ok(Self { dir: dir.to_owned(), direct, load })
     }
 
     /// Logs the file system type, which affects the speed and safety of writes.
@@ -84,6 +88,8 @@ impl Disk for FileDisk {
         let queue = file_system.has_async_writes().then(WriteQueue::new);
         Ok(Arc::new(OpenFile {
             path,
+            cache_check: OnceLock::new(),
+            load: Arc::clone(&self.load),
             cached,
             honors_dsync: file_system.honors_dsync(),
             queue,
@@ -141,6 +147,20 @@ impl Disk for FileDisk {
         Ok(Some(FileBirth { inode: metadata.ino(), time: time.unwrap_or_default().as_nanos() }))
     }
 
+    fn probe_read(&self, name: &str) -> io::Result<()> {
+        let (path, direct) = (self.resolve(name), OFlags::DIRECT.bits().cast_signed());
+        let file = match OpenOptions::new().read(true).custom_flags(direct).open(&path) {
+            Err(e) if is_unsupported(&e) => File::open(&path)?,
+            opened => opened?,
+        };
+        // The read of a hole would not reach the disk.
+        let start = rand::random_range(0..=file.metadata()?.len());
+        let data_from = |offset| rustix::fs::seek(&file, SeekFrom::Data(offset));
+        let offset = data_from(start).or_else(|_| data_from(0)).unwrap_or(0);
+        let block = BLOCK_BYTES as u64;
+        file.read_at(&mut AlignedBuf::zeroed(BLOCK_BYTES), offset / block * block).map(drop)
+    }
+
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false);
@@ -196,6 +216,10 @@ impl DiskLock for FileLock {}
 struct OpenFile {
     path: PathBuf,
     cached: File,
+    /// Found by the first read that must not wait.
+    cache_check: OnceLock<CacheCheck>,
+    /// Shared by the files of a directory.
+    load: Arc<DiskLoad>,
     /// Whether a write with `RWF_DSYNC` is durable here.
     honors_dsync: bool,
     /// `None` if the file system would gain nothing from a queue.
@@ -263,11 +287,16 @@ impl DiskFile for OpenFile {
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        let _call = self.load.call();
         self.cached.read_exact_at(buf, offset)
     }
 
     fn try_read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
         let wanted = buf.len();
+        let check = self.cache_check.get_or_init(|| CacheCheck::of(&self.cached));
+        if !check.allows(&self.cached, &self.load, offset, wanted as u64) {
+            return Ok(false);
+        }
         let mut slices = [IoSliceMut::new(buf)];
         match rustix::io::preadv2(&self.cached, &mut slices, offset, ReadWriteFlags::NOWAIT) {
             Ok(read) => Ok(read == wanted),
@@ -288,6 +317,7 @@ impl DiskFile for OpenFile {
 
     fn write_durable_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         assert_aligned(buf, offset);
+        let _call = self.load.call();
         if !self.write_run(&[buf], offset, true)? {
             self.cached.sync_data()?;
         }
@@ -298,6 +328,7 @@ impl DiskFile for OpenFile {
         for (offset, buf) in writes {
             assert_aligned(buf, *offset);
         }
+        let _batch = self.load.batch();
         let runs = gather(writes);
         let write =
             |run: &WriteRun<'_>| self.write_run(&run.buffers, run.offset, false).map(|_| ());
@@ -318,6 +349,7 @@ impl DiskFile for OpenFile {
         for (offset, buf) in writes {
             assert_aligned(buf, *offset);
         }
+        let _batch = self.load.batch();
         match (&self.queue, self.direct()?) {
             (Some(queue), Some(file)) => queue.try_write(file, writes),
             _ => Ok(false),
@@ -352,6 +384,7 @@ impl DiskFile for OpenFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        let _batch = self.load.batch();
         self.cached.sync_data()
     }
 }
@@ -462,8 +495,6 @@ fn write_vectored_all(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::AlignedBuf;
-    use crate::limits::BLOCK_BYTES;
 
     fn open(dir: &Path, honors_dsync: bool) -> OpenFile {
         let path = dir.join("file");
@@ -472,6 +503,8 @@ mod tests {
         OpenFile {
             cached: options.open(&path).unwrap(),
             path,
+            cache_check: OnceLock::new(),
+            load: Arc::new(DiskLoad::new()),
             honors_dsync,
             queue: None,
             direct: OnceLock::new(),

@@ -60,6 +60,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::fairness::Admission;
+use crate::group::disk_reads::ReadThreads;
 use crate::group::handle::{GroupHandle, ReadPermit};
 use crate::metrics::ReplyMetrics;
 
@@ -103,6 +104,7 @@ pub struct HostingContext {
     pub(crate) repair: Arc<dyn BlockRepair>,
     /// Limits the repairs that no read waits for.
     repair_permits: Arc<Semaphore>,
+    read_threads: ReadThreads,
     other_shards: Arc<dyn OtherShards>,
     quota_locks: quotas::Locks,
     pub shutdown: Shutdown,
@@ -128,6 +130,7 @@ impl HostingContext {
             flattens: Flattens::new(settings.flatten_bytes_per_second),
             repair,
             repair_permits: Arc::new(Semaphore::new(read::BACKGROUND_REPAIRS_MAX)),
+            read_threads: ReadThreads::new(),
             other_shards,
             quota_locks: quotas::Locks::default(),
             shutdown: shutdown.clone(),

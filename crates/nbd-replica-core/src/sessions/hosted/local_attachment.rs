@@ -322,12 +322,14 @@ impl LocalAttachment for HostedAttachment {
         let in_flight = InFlightRequest::begin(self.attachment(), arrived);
         let mut answer = QueryReply::new(self.answers.clone(), id, in_flight, query);
         answer.trace = span;
-        let Some(permit) = permit else {
+        let Some((permit, thread)) =
+            permit.and_then(|it| Some((it, local_query.try_take_thread()?)))
+        else {
             self.shard.hosting.shutdown.spawn(answer.run(local_query));
             return;
         };
         let runtime = tokio::runtime::Handle::current();
-        spawn_blocking(move || match local_query.answer_blocking(&permit) {
+        spawn_blocking(move || match local_query.answer_blocking(&permit, thread) {
             Some(data) => answer.send(AttachmentEvent::Query { id, result: Ok(data) }),
             None => drop(runtime.spawn(answer.run(local_query))),
         });

@@ -24,6 +24,7 @@ use tracing::{error, warn};
 
 use super::HostedShard;
 use super::permit::Permit;
+use crate::group::disk_reads::ReadThread;
 
 /// How long a read waits for intact copies of damaged blocks. Enough for a restart of the only
 /// replica that has them.
@@ -195,14 +196,22 @@ impl LocalQuery {
 
     async fn read_on_blocking_pool(self) -> Result<LocalResult, ReadError> {
         let _span = self.span("disk");
-        run_blocking(move || self.read_store()).await
+        let (threads, reads) = (&self.shard.hosting.read_threads, self.shard.group.disk_reads());
+        let thread = threads.take(reads, self.target.follows.is_some()).await;
+        run_blocking(move || self.read_store(thread)).await
+    }
+
+    /// A thread for [`Self::answer_blocking`], if one is free.
+    pub(super) fn try_take_thread(&self) -> Option<ReadThread> {
+        let (threads, reads) = (&self.shard.hosting.read_threads, self.shard.group.disk_reads());
+        threads.try_take(reads, self.target.follows.is_some())
     }
 
     /// The fast path: answers under `permit` on the calling thread, which may block. On `None`,
     /// fall back to [`LocalQuery::answer`].
-    pub(super) fn answer_blocking(&self, permit: &Permit) -> Option<QueryData> {
+    pub(super) fn answer_blocking(&self, permit: &Permit, thread: ReadThread) -> Option<QueryData> {
         let span = self.span("disk");
-        let result = self.read_store();
+        let result = self.read_store(thread);
         drop(span);
         match result {
             Ok(LocalResult::Complete(data)) if permit.is_valid() => Some(data),
@@ -253,7 +262,7 @@ impl LocalQuery {
         })
     }
 
-    fn read_store(&self) -> Result<LocalResult, ReadError> {
+    fn read_store(&self, _thread: ReadThread) -> Result<LocalResult, ReadError> {
         let result = self.read_unchecked();
         // The new shard may have changed the blocks during a slow read, so they only seem damaged.
         if self.shard.has_given_away(self.target.id) {
@@ -265,7 +274,6 @@ impl LocalQuery {
 
     fn read_unchecked(&self) -> Result<LocalResult, ReadError> {
         let reader = self.shard.group.reader();
-        let _pending = self.shard.group.disk_reads().begin();
         match self.query {
             Query::Read { offset, len, holes } => {
                 read_blocking(reader, self.target, offset, len, holes)
