@@ -138,6 +138,11 @@ pub const SLOW_TOTAL_MS_MIN: u64 = 5000;
 /// Older writes do not count, so that the warning also ends on an idle node.
 pub const SLOW_AGE_MS_MAX: u64 = 60_000;
 
+/// The read of one block is slow if it takes this long. A healthy hard disk needs a tenth of this.
+pub const SLOW_READ_MS: u64 = 100;
+/// A disk is slow after this many slow reads in a row. They span more time than a usual checkpoint.
+pub const SLOW_READS_MIN: usize = 5;
+
 /// A link is broken if it has been down for this long. A node retries at least once a second.
 pub const LINK_DOWN_MS_MIN: u64 = 3000;
 /// After a node starts, its peers need up to this long to end an old attempt and connect again.

@@ -1,6 +1,7 @@
 //! What a node reports about itself for health warnings and support bundles. The node only
 //! measures, and the control API judges.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -12,10 +13,13 @@ use nbd_rpc::v1;
 use nbd_service::health::metrics_text;
 use nbd_service::recent_log;
 use nbd_service::telemetry::PrometheusHandle;
+use nbd_service::workers::run_blocking;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use tracing::debug;
 
 use crate::config::Config;
-use crate::limits::METRICS_BYTES_MAX;
+use crate::limits::{METRICS_BYTES_MAX, PROBE_READ_INTERVAL, PROBE_READS_MAX};
 
 /// Interval between updates of `log_write_pending_seconds`. Shorter than a scrape interval.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,19 +41,33 @@ pub(crate) struct Diagnostics {
     pub(crate) config: Config,
     pub(crate) serving_since: Instant,
     pub(crate) writes: Arc<WriteTimes>,
+    pub(crate) reads: Arc<Mutex<ProbeReads>>,
     /// Weak, because a connection that outlasts the node must not keep its files open.
     pub(crate) log_files: Weak<SegmentPool>,
     pub(crate) transport: TransportHandle,
     pub(crate) metrics: PrometheusHandle,
 }
 
+/// The times of the reads of [`probe_reads`].
+#[derive(Debug, Default)]
+pub(crate) struct ProbeReads {
+    pending_since: Option<Instant>,
+    took_ms: VecDeque<u64>,
+}
+
 impl Diagnostics {
     pub(crate) fn facts(&self) -> v1::NodeFacts {
+        let (pending_since, probe_reads_ms) = {
+            let reads = self.reads.lock();
+            (reads.pending_since, reads.took_ms.iter().copied().collect())
+        };
         v1::NodeFacts {
             now_ms: millis(UNIX_EPOCH.elapsed().unwrap_or_default()),
             uptime_ms: millis(self.serving_since.elapsed()),
             write_pending_ms: millis(self.writes.pending()),
             long_writes: self.writes.long_writes(),
+            probe_reads_ms,
+            probe_pending_ms: pending_since.map_or(0, |since| millis(since.elapsed())),
             broken_links: self.transport.broken_links(),
         }
     }
@@ -73,4 +91,33 @@ pub(crate) async fn watch_pending_write(writes: Arc<WriteTimes>, stop: Cancellat
     while stop.run_until_cancelled(tokio::time::sleep(GAUGE_INTERVAL)).await.is_some() {
         pending.set(writes.pending());
     }
+}
+
+/// Times a read of the disk now and then, until the node stops. The reads of clients would not do,
+/// because they avoid a slow follower and a drained node.
+pub(crate) async fn probe_reads(
+    reads: Arc<Mutex<ProbeReads>>,
+    files: Weak<SegmentPool>,
+    stop: CancellationToken,
+) {
+    let probes = async {
+        loop {
+            tokio::time::sleep(PROBE_READ_INTERVAL).await;
+            let (began, files) = (Instant::now(), files.clone());
+            reads.lock().pending_since = Some(began);
+            if let Some(Err(error)) =
+                run_blocking(move || Some(files.upgrade()?.probe_read())).await
+            {
+                // The scrub finds and repairs unreadable blocks.
+                debug!(%error, "a read that times the disk has failed");
+            }
+            let mut reads = reads.lock();
+            reads.pending_since = None;
+            if reads.took_ms.len() == PROBE_READS_MAX {
+                reads.took_ms.pop_front();
+            }
+            reads.took_ms.push_back(millis(began.elapsed()));
+        }
+    };
+    stop.run_until_cancelled(probes).await;
 }

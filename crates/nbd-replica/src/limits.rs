@@ -22,3 +22,9 @@ const _: () = assert!(
     2 * BALANCER_REPORTS_MAX * nbd_rpc::limits::BALANCER_REPORT_BYTES_MAX
         <= nbd_rpc::MESSAGE_BYTES_MAX
 );
+
+/// The pause between two reads that time the disk. One small read in this time loads no disk.
+pub(crate) const PROBE_READ_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The number of these reads that a node reports.
+pub(crate) const PROBE_READS_MAX: usize = 8;

@@ -4748,6 +4748,12 @@ pub struct NodeFacts {
     /// The peers to which this node has no connection.
     #[prost(message, repeated, tag = "5")]
     pub broken_links: ::prost::alloc::vec::Vec<BrokenLink>,
+    /// The node reads a block of its disk every 2 s. The times of the latest such reads, oldest first.
+    #[prost(uint64, repeated, tag = "20")]
+    pub probe_reads_ms: ::prost::alloc::vec::Vec<u64>,
+    /// How long the current such read has been running; 0 if there is none.
+    #[prost(uint64, tag = "21")]
+    pub probe_pending_ms: u64,
 }
 /// A durable write of the log that took long.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -234,6 +234,14 @@ impl SegmentPool {
         self.state.lock().retained.insert(shard, above);
     }
 
+    /// Reads a block of the data file past all caches, so that the caller can time the disk.
+    ///
+    /// # Errors
+    /// The file cannot be opened, or the block cannot be read.
+    pub fn probe_read(&self) -> io::Result<()> {
+        self.disk.probe_read(super::slots::DATA_FILE)
+    }
+
     /// The first index of the shard's newest contiguous run of entries in live segments. Earlier
     /// entries may have been freed. Returns `None` if the shard has no live entries.
     #[must_use]

@@ -473,6 +473,12 @@ impl Services {
         });
         let writes = Arc::clone(&parts.diagnostics.writes);
         self.spawn(diagnostics::watch_pending_write(Arc::clone(&writes), self.stop.clone()));
+        let Diagnostics { reads, log_files, .. } = &parts.diagnostics;
+        self.spawn(diagnostics::probe_reads(
+            Arc::clone(reads),
+            log_files.clone(),
+            self.stop.clone(),
+        ));
         let balancers = BalancerReports::new(self.identity.cluster.clone());
         let control = control_service::service(ControlParts {
             coordinator: Coordinator::new(self.leaders()),

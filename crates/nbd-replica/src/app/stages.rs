@@ -350,6 +350,7 @@ impl<'a> NodeContext<'a> {
             config: Config::clone(config),
             serving_since: Instant::now(),
             writes: starter.log.write_times(),
+            reads: Arc::default(),
             log_files: Arc::downgrade(log_files),
             transport: services.transport(),
             metrics,

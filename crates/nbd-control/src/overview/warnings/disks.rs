@@ -6,8 +6,8 @@ use nbd_rpc::v1;
 
 use super::{Overview, duration, warning};
 use crate::limits::{
-    CHECKPOINT_BYTES_MIN, HUNG_WRITE_MS, SLOW_AGE_MS_MAX, SLOW_BYTES_PER_MS, SLOW_TOTAL_MS_MIN,
-    SLOW_WRITE_MS, SLOW_WRITES_MIN, WRITABLE_PERCENT_MIN,
+    CHECKPOINT_BYTES_MIN, HUNG_WRITE_MS, SLOW_AGE_MS_MAX, SLOW_BYTES_PER_MS, SLOW_READ_MS,
+    SLOW_READS_MIN, SLOW_TOTAL_MS_MIN, SLOW_WRITE_MS, SLOW_WRITES_MIN, WRITABLE_PERCENT_MIN,
 };
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
@@ -22,8 +22,12 @@ fn speed(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
     let facts = reply.facts.as_ref()?;
     let (kind, problem) = if facts.write_pending_ms >= HUNG_WRITE_MS {
         ("disk_hung", format!("has not finished a write for {}", duration(facts.write_pending_ms)))
+    } else if facts.probe_pending_ms >= HUNG_WRITE_MS {
+        ("disk_hung", format!("has not finished a read for {}", duration(facts.probe_pending_ms)))
+    } else if let Some(write_ms) = slow_write_ms(facts) {
+        ("disk_slow", format!("needs {} for a write", duration(write_ms)))
     } else {
-        ("disk_slow", format!("needs {} for a write", duration(slow_write_ms(facts)?)))
+        ("disk_slow", format!("needs {} for a read", duration(slow_read_ms(facts)?)))
     };
     let advice = format!(
         "check the disk and its other users with `dmesg` and `iostat -x`; run `nbdctl node drain \
@@ -52,6 +56,12 @@ fn slow_write_ms(facts: &v1::NodeFacts) -> Option<u64> {
         }
     }
     None
+}
+
+/// The shortest time of the latest reads, if all of them were slow.
+fn slow_read_ms(facts: &v1::NodeFacts) -> Option<u64> {
+    let latest = facts.probe_reads_ms.last_chunk::<SLOW_READS_MIN>()?;
+    latest.iter().copied().min().filter(|shortest| *shortest >= SLOW_READ_MS)
 }
 
 fn stalled_resync(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
@@ -135,6 +145,20 @@ mod tests {
         let pending = |write_pending_ms, facts| Some(v1::NodeFacts { write_pending_ms, ..facts });
         let nodes = [pending(4900, <_>::default()), pending(7000, writes(6, 900, 0, 0, 0))];
         assert_eq!(messages(&overview(nodes)), ["the disk of n2 has not finished a write for 7 s"]);
+    }
+
+    #[test]
+    fn slow_reads_are_named_while_they_last() {
+        let reads = |times: &[u64], probe_pending_ms| {
+            let probe_reads_ms = times.to_vec();
+            let facts = v1::NodeFacts { probe_reads_ms, probe_pending_ms, ..<_>::default() };
+            messages(&overview([None, Some(facts)])).concat()
+        };
+        let slow = [1, 150, 900, 160, 150, 170];
+        assert_eq!(reads(&slow, 0), "the disk of n2 needs 150 ms for a read");
+        assert_eq!(reads(&slow, 7000), "the disk of n2 has not finished a read for 7 s");
+        assert_eq!(reads(&slow[..5], 4900), "", "a short episode");
+        assert_eq!(reads(&[150, 150, 150, 150, 150, 1], 0), "");
     }
 
     #[test]
