@@ -19,16 +19,19 @@
 //!
 //! - [`session`]: [`ClientSession`], the state machine.
 //! - [`local_reads`]: [`LocalReads`], which decides whether a follower may answer a read.
+//! - [`read_speed`]: [`ReadSpeed`], which finds a follower that is much slower than the leader.
 //! - [`command`]: [`with_epoch`], which patches a command for resending.
 
 #![warn(missing_docs)]
 
 pub mod command;
 pub mod local_reads;
+pub mod read_speed;
 pub mod session;
 
 pub use command::with_epoch;
 pub use local_reads::{LocalReads, ReadRoute};
+pub use read_speed::ReadSpeed;
 pub use session::{
     AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId, Resend,
 };

@@ -32,8 +32,8 @@ const SMALL_READ_BYTES_MAX: u64 = 8 << 10;
 /// How long no read waits for a lease, after a refusal or two late leases.
 const WAIT_PAUSE: Duration = Duration::from_secs(2);
 
-/// How long a follower may take for a read. Far more than a working disk needs, and less than a
-/// failover.
+/// After this time, a read counts as hung. Far more than a working disk needs, and less than a
+/// failover. [`crate::ReadSpeed`] judges the reads that end.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// Where a read goes.
@@ -223,6 +223,12 @@ impl LocalReads {
     #[must_use]
     pub fn is_reading(&self) -> bool {
         !self.at_follower.is_empty()
+    }
+
+    /// The number of reads that the follower has.
+    #[must_use]
+    pub fn depth(&self) -> usize {
+        self.at_follower.len()
     }
 
     /// Whether the follower takes too long for a read.

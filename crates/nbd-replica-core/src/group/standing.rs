@@ -20,6 +20,7 @@ pub struct Standing {
     replayed: AtomicU64,
     /// The id of the running replica while it may answer reads as a follower, or 0.
     readable: AtomicU64,
+    is_cordoned: AtomicBool,
     conflicts: RwLock<BTreeMap<NodeName, Conflict>>,
     /// See [`GroupHandle::ended`](super::handle::GroupHandle::ended).
     pub(super) ended: CancellationToken,
@@ -70,6 +71,16 @@ impl Standing {
         readable != 0
             && readable != self.superseded.load(Ordering::Acquire)
             && !self.has_conflicts()
+            && !self.is_cordoned()
+    }
+
+    /// Whether the shard's log had cordoned this node at the last tick.
+    pub(crate) fn is_cordoned(&self) -> bool {
+        self.is_cordoned.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_cordoned(&self, is_cordoned: bool) {
+        self.is_cordoned.store(is_cordoned, Ordering::Relaxed);
     }
 
     pub(super) fn set_readable(&self, replica: Option<ReplicaId>) {

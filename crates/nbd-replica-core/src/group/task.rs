@@ -204,6 +204,7 @@ impl GroupTask {
                     }
                     self.step(ReplicaEvent::Tick);
                     self.campaign_as_heir();
+                    self.publish_cordon();
                     self.space.tick(|| self.parts.replica.status(), &self.handle);
                     let throttle = self.handle.write_throttle();
                     let (now, replica) = (Instant::now(), &self.parts.replica);
@@ -594,6 +595,12 @@ impl GroupTask {
         let peers = peer_addresses(&self.members);
         self.parts.transport.set_peers(self.shard, self.parts.replica_id, peers);
         debug!(shard = %self.shard, members = self.members.len(), "members reloaded");
+    }
+
+    fn publish_cordon(&self) {
+        let own = self.members.iter().find(|member| member.id == self.parts.replica_id);
+        let is_cordoned = own.is_some_and(|own| self.parts.reader.is_cordoned(&own.node));
+        self.handle.standing().set_cordoned(is_cordoned);
     }
 
     /// Publishes the replica's status and route.

@@ -5,10 +5,12 @@
 
 use std::time::Duration;
 
+use nbd_model::EntryId;
 use nbd_net::since_boot;
 use nbd_relay::{LeaseNotice, LocalReadRequest, ReadReport};
+use nbd_service::trace::Context;
 use nbd_session::local_reads::RENEWAL;
-use nbd_session::{LocalReads, Query, QueryId, ReadRoute};
+use nbd_session::{LocalReads, Query, QueryId, ReadRoute, ReadSpeed};
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::info;
 
@@ -26,6 +28,7 @@ pub(super) struct Follower {
     pub(super) link: FollowerLink,
     /// `None` until a link was open, so that other sessions track no mutations.
     reads: Option<LocalReads>,
+    speed: ReadSpeed,
     unreported: ReadReport,
     /// Polled only while reads are pending or unreported.
     checks: Interval,
@@ -35,12 +38,20 @@ impl Follower {
     fn new() -> Self {
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { link: FollowerLink::new(), reads: None, unreported: ReadReport::default(), checks }
+        let (speed, unreported) = Default::default();
+        Self { link: FollowerLink::new(), reads: None, speed, unreported, checks }
+    }
+
+    /// Starts a read at the follower. Returns `false` if the leader must get it.
+    fn read(&mut self, id: QueryId, query: Query, needed: EntryId, trace: Option<Context>) -> bool {
+        let (Query::Read { len, .. }, Some(reads)) = (query, &self.reads) else { return false };
+        !self.speed.takes_sample(since_boot(), id, len, reads.depth())
+            && self.link.read(id, query, needed, trace)
     }
 
     /// Waits for the next signal. Cancel safe.
     pub(super) async fn wait(follower: Option<&mut Self>) -> SignalKind {
-        let Some(Self { link, reads, unreported, checks }) = follower else {
+        let Some(Self { link, reads, unreported, checks, .. }) = follower else {
             return std::future::pending().await;
         };
         let is_reading = reads.as_ref().is_some_and(LocalReads::is_reading);
@@ -107,7 +118,7 @@ impl SessionClient {
         let Some(query) = self.session.rest_of(id) else { return };
         let trace = self.session.query_token(id).and_then(|request| request.trace);
         let follower = self.follower.as_mut().zip(needed);
-        let is_sent = follower.is_some_and(|(it, needed)| it.link.read(id, query, needed, trace));
+        let is_sent = follower.is_some_and(|(it, needed)| it.read(id, query, needed, trace));
         if !is_sent {
             self.end_local_read(id);
             self.send_query(id, query, trace);
@@ -139,21 +150,38 @@ impl SessionClient {
                 return None;
             }
         };
+        let Query::Read { len, .. } = self.session.pending_query(id)? else { return None };
         let (now, reads) = (since_boot(), self.local_reads()?);
         let Some(piece) = piece.filter(|_| reads.accepts(now, id)) else {
             // After an earlier piece, the leader may have the read already.
-            reads.end(id)?;
+            let began = reads.end(id)?;
             self.send_read(id, ReadRoute::Leader);
+            self.judge_follower(now, began, len);
             return None;
         };
-        let Query::Read { len, .. } = self.session.pending_query(id)? else { return None };
         let event = self.piece(self.session.epoch(), id, piece);
         if matches!(event, Some(SessionEvent::Read { .. }))
             && let Some(began) = self.end_local_read(id)
         {
             self.count_local_read(len, now.saturating_sub(began));
+            self.judge_follower(now, began, len);
         }
         event
+    }
+
+    /// Records the end of a query, which may have been a sample of the leader's speed.
+    pub(super) fn query_ended(&mut self, id: QueryId) {
+        if let Some(follower) = self.follower.as_mut().filter(|it| it.speed.sample() == Some(id)) {
+            follower.speed.sample_ended(since_boot());
+        }
+    }
+
+    fn judge_follower(&mut self, now: Duration, began: Duration, len: u64) {
+        let Some(follower) = &mut self.follower else { return };
+        follower.speed.follower_answered(now, began, len);
+        if follower.speed.is_follower_slow() {
+            self.leave_follower("it reads much more slowly than the leader");
+        }
     }
 
     pub(super) fn check_follower(&mut self) {
@@ -177,6 +205,7 @@ impl SessionClient {
         let Some(follower) = &mut self.follower else { return };
         info!(why, "reads from the local follower are paused");
         follower.link.close();
+        follower.speed = ReadSpeed::default();
         for id in self.local_reads().map(LocalReads::end_all).unwrap_or_default() {
             self.send_read(id, ReadRoute::Leader);
         }

@@ -16,6 +16,7 @@ impl SessionClient {
         result: Result<QueryData, RequestFailure>,
     ) -> Option<SessionEvent> {
         self.partial_reads.remove(&id);
+        self.query_ended(id);
         let query = self.session.pending_query(id)?;
         let (RequestContext { token, in_pieces, .. }, done) =
             self.session.query_answered(epoch, id)?;
@@ -62,6 +63,7 @@ impl SessionClient {
                 None
             }
             PieceResult::Last { at, token: RequestContext { token, .. } } => {
+                self.query_ended(id);
                 let (at, data) = match self.partial_reads.remove(&id) {
                     Some(mut data) => {
                         append(&mut data, &piece, holes);

@@ -90,6 +90,11 @@ impl HostedAttachment {
             && self.attachment().caller.level_max >= FormatLevel::HEALING
     }
 
+    /// Whether this link to a follower must end. Each read would otherwise try the follower first.
+    pub(crate) fn follows_at_cordoned_node(&self) -> bool {
+        self.target.follows.is_some() && self.shard.group.standing().is_cordoned()
+    }
+
     /// The target of the next read. A waiting writer becomes exclusive when this replica applies
     /// its take-over, because the replica then has all writes of the earlier holders.
     pub(crate) fn read_target(&self) -> ReadTarget {
@@ -313,6 +318,11 @@ impl LocalAttachment for HostedAttachment {
     }
 
     fn query(&self, id: QueryId, query: Query, trace: Option<Context>) {
+        if self.follows_at_cordoned_node() {
+            // A dropped attachment needs no reply.
+            let _ = self.answers.try_send(AttachmentEvent::Lost);
+            return;
+        }
         let span = trace.and_then(|parent| self.query_span(parent, &query, Kind::Internal));
         let trace = span.as_ref().map(Span::context);
         let local_query =

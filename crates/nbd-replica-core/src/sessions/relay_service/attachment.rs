@@ -438,6 +438,9 @@ impl<'a> RelayAttachment<'a> {
 
     /// Answers a cached read of up to 1 MiB inline. Starts a task for any other query.
     fn query(&mut self, id: QueryId, query: Query) -> Result<(), RelayEnd> {
+        if self.local.follows_at_cordoned_node() {
+            return Err(RelayEnd::closed("this node is cordoned"));
+        }
         let mut trace = self.trace(id.0);
         if let Some(span) = &mut trace {
             span.rename(query_span_name(&query));

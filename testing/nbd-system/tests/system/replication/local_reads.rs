@@ -3,15 +3,19 @@
 //! All processes use loopback, and `NBD_MACHINE` puts them on different machines.
 
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use nbd_ca::{Mode, Policy};
-use nbd_testkit::{Cluster, ClusterBuilder, NbdClient, ServerProcess, nbdctl, wait_until};
+use nbd_proto::Command;
+use nbd_testkit::{
+    Cluster, ClusterBuilder, NbdClient, ServerProcess, SlowDisk, nbdctl, wait_for, wait_until,
+};
 
 use super::repair::{corrupt_reads, damage};
 use super::{MIB, assert_pattern, builder, fill, pattern};
 use crate::up::support::exits;
 
-/// The index of the node beside the load balancer. A cordon keeps it from leading.
+/// The index of the node beside the load balancer. The other nodes are the preferred leaders.
 const FOLLOWER: usize = 2;
 
 const WRITER: &str = "v@single:0123456789abcdef0123456789abcdef";
@@ -28,7 +32,21 @@ struct Site {
 impl Site {
     /// Also returns the single writer of a filled volume, at the load balancer.
     fn start(builder: ClusterBuilder) -> (Self, NbdClient) {
-        let mut cluster = builder.prepare();
+        Self::start_prepared(builder.prepare())
+    }
+
+    /// Also returns the disk of the node at `index`.
+    fn with_slow_disk(index: usize) -> (Self, NbdClient, SlowDisk) {
+        let mut cluster = builder().prepare();
+        let disk = SlowDisk::install(cluster.at_mut(index));
+        let (site, writer) = Self::start_prepared(cluster);
+        (site, writer, disk)
+    }
+
+    fn start_prepared(mut cluster: Cluster) -> (Self, NbdClient) {
+        let text = fs::read_to_string(cluster.cluster_file()).unwrap();
+        let preferred = "preferred_leaders = [\"nbd-1-1\", \"nbd-1-2\"]\n[volumes]";
+        fs::write(cluster.cluster_file(), text.replace("[volumes]", preferred)).unwrap();
         cluster.at_mut(FOLLOWER).set_environment("NBD_MACHINE", "near");
         cluster.nodes().iter_mut().for_each(|node| node.spawn());
         cluster.nodes().iter_mut().for_each(|node| node.wait_ready());
@@ -37,7 +55,11 @@ impl Site {
         balancer.set_environment("NBD_MACHINE", "near");
         balancer.start();
         let site = Self { balancer, control: cluster.control(), cluster };
-        site.run(&format!("node drain {} --wait", site.cluster.at(FOLLOWER).name()));
+        // This is faster than to wait for a preferred leader.
+        for step in ["drain --wait", "uncordon"] {
+            site.run(&format!("node {step} nbd-1-3"));
+            site.run(&format!("node {step} nbd-1-2"));
+        }
         site.run("volume create v --size=16MiB");
         let mut writer = site.balancer.connect(WRITER).unwrap();
         fill(&mut writer, 0, 16 * MIB, ROUND);
@@ -48,6 +70,18 @@ impl Site {
     fn run(&self, line: &str) {
         let server = format!("127.0.0.1:{}", self.control.http_address().1);
         exits(nbdctl().env("NBDCTL_SERVER", server).args(line.split(' ')), 0);
+    }
+
+    /// Waits until the warnings about the speed of disks are `expected`, each as kind and node.
+    fn wait_for_disk_warnings(&self, expected: &[[&str; 2]]) {
+        wait_for("the warnings about disks", || {
+            let health = self.control.get("/api/v1/cluster/health").json();
+            let warnings = health["warnings"].as_array().into_iter().flatten();
+            let found =
+                warnings.map(|it| ["kind", "node"].map(|field| it[field].as_str().unwrap_or("")));
+            let found = found.filter(|[kind, _]| ["disk_slow", "disk_hung"].contains(kind));
+            found.eq(expected.iter().copied()).then_some(()).ok_or_else(|| health.to_string())
+        });
     }
 }
 
@@ -68,13 +102,39 @@ fn read_locally(front: &ServerProcess, client: &mut NbdClient) {
     }
 }
 
-#[track_caller]
-fn assert_no_local_reads(front: &ServerProcess, client: &mut NbdClient) {
+/// Reads for half a second, and returns how many of these reads were local.
+fn count_local_reads(front: &ServerProcess, client: &mut NbdClient) -> f64 {
     let (before, began) = (local_reads(front), Instant::now());
     while began.elapsed() < Duration::from_millis(500) {
         client.read(0, 4096).unwrap();
     }
-    assert_eq!(local_reads(front), before);
+    local_reads(front) - before
+}
+
+#[track_caller]
+fn assert_no_local_reads(front: &ServerProcess, client: &mut NbdClient) {
+    assert_eq!(count_local_reads(front, client), 0.0);
+}
+
+/// Attaches six clients, prepares each, and calls `go`. Then each has 128 reads in flight.
+fn read_deeply(
+    front: &ServerProcess,
+    export: &str,
+    prepare: impl Fn(&mut NbdClient),
+    go: impl Fn(),
+) {
+    let mut clients = [(); 6].map(|()| front.connect(export).unwrap());
+    clients.iter_mut().for_each(prepare);
+    go();
+    for client in &mut clients {
+        for block in 0..128 {
+            let read = Command::Read { offset: block * 8192, len: 4096, dont_fragment: false };
+            client.send(&read, &[]).unwrap();
+        }
+    }
+    for client in &mut clients {
+        (0..128).for_each(|_| drop(client.receive().unwrap().1.unwrap()));
+    }
 }
 
 #[test]
@@ -143,4 +203,79 @@ fn the_read_mode_quorum_reads_locally_within_the_limits_of_the_volume() {
 fn a_setting_turns_local_reads_off() {
     let (site, mut writer) = Site::start(builder().argument("--local-reads=false"));
     assert_no_local_reads(&site.balancer, &mut writer);
+}
+
+#[test]
+fn a_cordon_ends_local_reads_on_open_links() {
+    let (site, _) = Site::start(builder());
+    site.run("snapshot create v s");
+    let fronts: [&ServerProcess; 2] = [&site.balancer, site.cluster.at(FOLLOWER)];
+    let mut readers = fronts.map(|front| (front, front.connect("v@s").unwrap()));
+    readers.iter_mut().for_each(|(front, reader)| read_locally(front, reader));
+    site.run("node drain nbd-1-3 --wait");
+    for (front, reader) in &mut readers {
+        wait_until("local reads to end", || count_local_reads(front, reader) == 0.0);
+        assert_no_local_reads(front, reader);
+        assert_no_local_reads(front, &mut front.connect("v@s").unwrap());
+    }
+    site.run("node uncordon nbd-1-3");
+    readers.iter_mut().for_each(|(front, reader)| read_locally(front, reader));
+}
+
+// Bug: a follower kept all reads of its machine, as long as each took less than 250 ms.
+#[test]
+fn a_slow_follower_loses_its_reads_until_it_is_fast_again() {
+    let (site, _, disk) = Site::with_slow_disk(FOLLOWER);
+    site.run("snapshot create v s");
+    let fronts: [&ServerProcess; 2] = [&site.balancer, site.cluster.at(FOLLOWER)];
+    let mut readers = fronts.map(|front| (front, front.connect("v@s").unwrap()));
+    readers.iter_mut().for_each(|(front, reader)| read_locally(front, reader));
+    disk.delay_reads(Duration::from_millis(150));
+    thread::scope(|scope| {
+        for (front, reader) in &mut readers {
+            scope.spawn(|| {
+                let (before, began, mut reads) = (local_reads(front), Instant::now(), 0.0);
+                while began.elapsed() < Duration::from_secs(4) {
+                    reader.read(0, 4096).unwrap();
+                    reads += 1.0;
+                }
+                let local = local_reads(front) - before;
+                assert!(local < reads / 2.0, "{local} of {reads} reads were local");
+            });
+        }
+    });
+    disk.heal();
+    readers.iter_mut().for_each(|(front, reader)| read_locally(front, reader));
+}
+
+#[test]
+fn health_names_a_follower_with_slow_reads_that_no_client_uses() {
+    let (site, _, disk) = Site::with_slow_disk(FOLLOWER);
+    disk.delay_reads(Duration::from_millis(150));
+    site.wait_for_disk_warnings(&[["disk_slow", "nbd-1-3"]]);
+    disk.heal();
+    site.wait_for_disk_warnings(&[]);
+}
+
+// Bug: reads from the page cache blocked all threads of the node's runtime.
+#[test]
+fn a_follower_whose_reads_hang_serves_its_clients_and_is_named() {
+    let (site, _, disk) = Site::with_slow_disk(FOLLOWER);
+    site.run("snapshot create v s");
+    let node = site.cluster.at(FOLLOWER);
+    read_deeply(node, "v@s", |reader| read_locally(node, reader), || disk.hang_reads());
+    assert_eq!(node.get("/metrics").status, 200);
+    site.wait_for_disk_warnings(&[["disk_hung", "nbd-1-3"]]);
+}
+
+#[test]
+fn a_leader_whose_reads_hang_hands_over_and_serves_its_clients() {
+    let (site, _, disk) = Site::with_slow_disk(0);
+    wait_for("the preferred leader", || {
+        site.cluster.leader().filter(|it| *it == 0).ok_or_else(String::new)
+    });
+    let node = site.cluster.at(0);
+    read_deeply(node, "v@ro", |_| {}, || disk.hang_reads());
+    assert_eq!(node.get("/metrics").status, 200);
+    assert!(node.stderr().contains("reads from the leader's disk hang"));
 }
