@@ -54,6 +54,12 @@ impl Release {
         releases
     }
 
+    /// The release of this commit, if [`releases_directory`] has it. A test that needs a release
+    /// without some feature must name one, because the order of names says nothing about age.
+    pub fn named(commit: &str) -> Option<Self> {
+        Self::all().into_iter().find(|release| release.name == commit)
+    }
+
     fn read(directory: PathBuf) -> Self {
         let volumes = read_expected(&directory.join("expected.json"));
         let read_if_present = |name| {

@@ -177,7 +177,7 @@ mod long {
     #[test]
     fn a_driver_without_encryption_refuses_an_encrypted_claim() {
         require_tools!["zstd"];
-        let release = Release::all().into_iter().find(|it| it.name() == "a80df317");
+        let release = Release::named("a80df317");
         let Some(release) = release.filter(|_| cfg!(target_arch = "x86_64")) else {
             return tools::skip(file!(), "needs earlier releases, which run on x86-64");
         };

@@ -197,7 +197,8 @@ mod long {
 
     #[test]
     fn a_load_balancer_of_an_earlier_release_prevents_a_split() {
-        let release = Release::all().into_iter().find(Release::has_snapshots);
+        // The last release that cannot follow a split.
+        let release = Release::named("8305f4ad");
         let Some(release) = release.filter(|_| cfg!(target_arch = "x86_64")) else {
             return tools::skip(file!(), "needs earlier releases, which run on x86-64");
         };

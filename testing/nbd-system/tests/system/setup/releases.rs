@@ -14,7 +14,7 @@ mod long {
     #[test]
     fn adoption_needs_the_format_level_and_an_old_load_balancer_confirms_no_revocation() {
         require_tools!["zstd"];
-        let release = Release::all().into_iter().find(|it| it.name() == "a80df317");
+        let release = Release::named("a80df317");
         let Some(release) = release.filter(|_| cfg!(target_arch = "x86_64")) else {
             return tools::skip(file!(), "needs earlier releases, which run on x86-64");
         };

@@ -30,7 +30,7 @@ fn copies_need_the_key_of_their_time_and_reveal_no_text() {
 #[test]
 fn earlier_drivers_refuse_an_encrypted_volume() {
     let Some(rig) = rig() else { return };
-    let release = Release::all().into_iter().find(|release| release.name() == PLAIN_RELEASE);
+    let release = Release::named(PLAIN_RELEASE);
     let Some(release) = release.filter(|_| tools::missing(&upgrade::TOOLS).is_empty()) else {
         return tools::skip(file!(), &format!("needs zstd and the release {PLAIN_RELEASE}"));
     };

@@ -117,7 +117,7 @@ fn the_chart_replaces_the_pods_of_a_real_kubelet() {
 #[test]
 fn the_chart_upgrades_an_earlier_release_with_its_values() {
     require_tools!["git", "zstd"];
-    let release = Release::all().into_iter().find(|it| it.name() == "a80df317");
+    let release = Release::named("a80df317");
     let Some(release) = release.filter(|_| cfg!(target_arch = "x86_64")) else {
         return skip(file!(), "needs earlier releases, which run on x86-64");
     };

@@ -43,7 +43,8 @@ struct Scenario {
 #[test]
 fn a_cluster_grows_heals_and_outlives_its_founders() {
     let programs = tempfile::tempdir().unwrap();
-    let release = Release::all().into_iter().find(Release::has_snapshots);
+    // The last release without the map.
+    let release = Release::named("8305f4ad");
     let mut first = binary("nbdctl");
     if let Some(release) = release.filter(|_| cfg!(target_arch = "x86_64")) {
         first = programs.path().join("nbdctl");

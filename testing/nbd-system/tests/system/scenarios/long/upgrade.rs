@@ -24,29 +24,34 @@ fn for_each(releases: impl IntoIterator<Item = Release>, test: impl Fn(&Release,
     }
 }
 
-/// Each release takes about a minute, so three tests divide them.
+/// Each release takes about a minute, so four tests divide them.
 mod clients_notice_no_rolling_upgrade_and_no_return {
     use super::*;
 
-    fn roll_every_third_release(first: usize) {
-        for_each(Release::all().into_iter().skip(first).step_by(3), |release, program| {
+    fn roll_every_fourth_release(first: usize) {
+        for_each(Release::all().into_iter().skip(first).step_by(4), |release, program| {
             println!("{}", upgrade::roll(release, program, &RollOptions::short(seed())));
         });
     }
 
     #[test]
     fn part_1() {
-        roll_every_third_release(0);
+        roll_every_fourth_release(0);
     }
 
     #[test]
     fn part_2() {
-        roll_every_third_release(1);
+        roll_every_fourth_release(1);
     }
 
     #[test]
     fn part_3() {
-        roll_every_third_release(2);
+        roll_every_fourth_release(2);
+    }
+
+    #[test]
+    fn part_4() {
+        roll_every_fourth_release(3);
     }
 }
 

@@ -12,7 +12,7 @@ use crate::views::Operator;
 #[test]
 fn groups_need_their_format_level_and_old_programs_see_ordinary_snapshots() {
     require_tools!["zstd"];
-    let release = Release::all().into_iter().find(|it| it.name() == "a80df317");
+    let release = Release::named("a80df317");
     let Some(release) = release.filter(|_| cfg!(target_arch = "x86_64")) else {
         return tools::skip(file!(), "needs earlier releases, which run on x86-64");
     };
