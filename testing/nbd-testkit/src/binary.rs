@@ -31,7 +31,12 @@ pub fn binary(name: &str) -> PathBuf {
 
 /// A command for `nbdctl`, [`without_settings`] and with pipes for its output.
 pub fn nbdctl() -> Command {
-    let mut command = without_settings(binary("nbdctl"));
+    nbdctl_at(&binary("nbdctl"))
+}
+
+/// Like [`nbdctl`], for another build of the program.
+pub fn nbdctl_at(program: &Path) -> Command {
+    let mut command = without_settings(program);
     remove_variables(&mut command, &["HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command

@@ -59,7 +59,9 @@ mod wait;
 
 pub use {nbd_ca, nbd_tls};
 
-pub use self::binary::{binary, cargo, checkout, nbdctl, target_directory, without_settings};
+pub use self::binary::{
+    binary, cargo, checkout, nbdctl, nbdctl_at, target_directory, without_settings,
+};
 pub use self::ca::TestCa;
 pub use self::client::{
     ClientError, ClientStream, ConnectOptions, ErrorReply, NbdClient, Reply, RequestResult,

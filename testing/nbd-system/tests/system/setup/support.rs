@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use nbd_testkit::process::{GroupGuard, Signal, send_signal};
-use nbd_testkit::{free_port, nbdctl, wait_until};
+use nbd_testkit::{free_port, nbdctl, nbdctl_at, wait_until};
 use serde_json::Value;
 
 use crate::up::support::{exits, is_alive, wait};
@@ -28,8 +28,13 @@ pub(crate) trait Member {
     /// The value of `--dir`.
     fn dir(&self) -> &Path;
 
+    /// The `nbdctl` of an earlier release, if this member has one installed.
+    fn program(&self) -> Option<&Path> {
+        None
+    }
+
     fn nbdctl(&self, arguments: &[&str]) -> Command {
-        let mut command = nbdctl();
+        let mut command = self.program().map_or_else(nbdctl, nbdctl_at);
         command.arg("--config").arg(self.dir().join("nbdctl.toml")).args(arguments);
         command
     }
@@ -74,6 +79,10 @@ pub(crate) struct Machine {
     pub(crate) api: u16,
     /// HTTP of the load balancer, and then NBD, gRPC and HTTP of the node.
     pub(crate) other_ports: [u16; 4],
+    /// Takes the place of the `nbdctl` under test, from the next command on.
+    pub(crate) program: Option<PathBuf>,
+    /// Further variables for its services.
+    pub(crate) variables: Vec<(&'static str, &'static str)>,
     /// The arguments of the last start.
     arguments: Vec<String>,
     process: Option<(Child, GroupGuard)>,
@@ -101,6 +110,8 @@ impl Machine {
             nbd: free_port(),
             api: free_port(),
             other_ports: std::array::from_fn(|_| free_port()),
+            program: None,
+            variables: Vec::new(),
             arguments: Vec::new(),
             process: None,
         }
@@ -121,8 +132,9 @@ impl Machine {
 
     /// `nbdctl init` or `nbdctl join` with the directory, name and ports of this machine.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = nbdctl();
+        let mut command = self.program().map_or_else(nbdctl, nbdctl_at);
         command.args(arguments).arg("--dir").arg(&self.dir).envs(SMALL_NODE);
+        command.envs(self.variables.iter().copied());
         command.args(["--node", &self.name, "--advertise=127.0.0.1"]);
         let flags = ["nbd", "api", "http", "nbd-port", "grpc-port", "http-port"];
         let ports = [self.nbd, self.api].into_iter().chain(self.other_ports);
@@ -219,6 +231,10 @@ impl Machine {
 impl Member for Machine {
     fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    fn program(&self) -> Option<&Path> {
+        self.program.as_deref()
     }
 }
 
