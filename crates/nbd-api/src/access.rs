@@ -168,4 +168,7 @@ pub struct ControlProcess {
     pub serial: String,
     /// It has the key of each trusted CA.
     pub has_ca_keys: bool,
+    /// Why the cluster's CAs and revocations are only in its memory. Absent if they are stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store_error: Option<String>,
 }

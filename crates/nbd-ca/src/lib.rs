@@ -53,5 +53,5 @@ pub use self::policy::Policy;
 pub use self::renewal::RenewalRequest;
 pub use self::role::Role;
 pub use self::shared::{AccessRecord, Bundle, ROOT, check_machine};
-pub use self::trust::install_trust;
+pub use self::trust::{install_trust, missing_trust};
 pub use self::validity::Validity;

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use nbd_api::enrolment::Trust;
 use nbd_planted::{Fault, is_planted};
+use nbd_tls::Unstored;
 use nbd_tls::files::{CA_CERT, CA_CRL};
 use nbd_tls::pem::blocks;
 
@@ -37,6 +38,25 @@ pub fn install_trust(dir: &Path, trust: &Trust) -> Result<bool, Error> {
         return Ok(false);
     }
     files::replace(dir, &trust_files(&next)).map(|()| true)
+}
+
+/// What a process must keep in memory after [`install_trust`] has failed.
+///
+/// A list's number also confirms the CAs, and a restart would lose those in memory. So the number
+/// stays back until new CAs are stored, and a change of the CA waits.
+#[must_use]
+pub fn missing_trust(dir: &Path, trust: &Trust) -> Unstored {
+    let Ok(ca_certificates) = files::read(&dir.join(CA_CERT)) else { return Unstored::Nothing };
+    let revocation_lists = files::read(&dir.join(CA_CRL)).unwrap_or_default();
+    let present = Trust { ca_certificates, revocation_lists };
+    let cas = |trust: &Trust| -> HashSet<String> {
+        blocks(&trust.ca_certificates).unwrap_or_default().into_iter().collect()
+    };
+    match updated(&present, trust, dir) {
+        Ok(next) if cas(&next) == cas(&present) => Unstored::Lists(trust.revocation_lists.clone()),
+        Ok(next) => Unstored::Cas(next.ca_certificates),
+        Err(_) => Unstored::Nothing,
+    }
 }
 
 /// What replaces the files `present` in `dir`.

@@ -18,6 +18,7 @@ use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{BoxFuture, Channels, KnownCluster, reason, v1};
 use nbd_service::LiveCluster;
 use nbd_service::tasks::TaskSet;
+use nbd_service::tls::Tls;
 use rand::seq::IndexedRandom as _;
 use tokio::time::sleep;
 use tracing::{debug, info};
@@ -79,6 +80,7 @@ impl MapFollower {
         if self.live.offer(map) && placement.follows_map() && !followed {
             info!(version, "following the cluster map");
         }
+        self.load_revocations();
         gauge!("cluster_map_version").set(self.live.map_version() as f64);
     }
 
@@ -87,26 +89,41 @@ impl MapFollower {
     #[must_use]
     pub fn ask_all(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let (channels, mut calls) = (self.channels(), TaskSet::new());
-            for (node, address) in self.nodes() {
-                let timeout = self.cluster.security().connect_timeout();
-                let call = get_map(&channels, &address, self.request(false), timeout);
-                calls.spawn(async move { call.await.ok().filter(|it| it.node == node.as_str()) });
-            }
-            let mut replies = Vec::new();
-            while let Some(reply) = calls.join_next().await {
-                replies.extend(reply.ok().flatten().filter(|it| !it.cluster_id.is_empty()));
-                if let Some(reply) = replies.pop_if(|_| self.cluster.id().is_some()) {
-                    self.take(&reply);
-                }
-            }
-            for reply in &replies {
-                let votes = replies.iter().filter(|it| it.cluster_id == reply.cluster_id).count();
-                if 2 * votes > replies.len() {
-                    self.take(reply);
-                }
-            }
+            self.ask(self.cluster.security().connect_timeout(), |_| false).await;
         })
+    }
+
+    /// Like [`Self::ask_all`], but ends with the answer of a node that knows a leader of shard 0.
+    /// Returns whether any node has answered within `timeout`.
+    async fn ask_for_current(&self, timeout: Duration) -> bool {
+        self.ask(timeout, |reply| reply.is_current).await
+    }
+
+    async fn ask(&self, timeout: Duration, is_enough: fn(&v1::GetMapReply) -> bool) -> bool {
+        let (channels, mut calls) = (self.channels(), TaskSet::new());
+        for (node, address) in self.nodes() {
+            let call = get_map(&channels, &address, self.request(false), timeout);
+            calls.spawn(async move { call.await.ok().filter(|it| it.node == node.as_str()) });
+        }
+        let (mut replies, mut is_answered) = (Vec::new(), false);
+        while let Some(reply) = calls.join_next().await {
+            let reply = reply.ok().flatten();
+            is_answered |= reply.is_some();
+            replies.extend(reply.filter(|it| !it.cluster_id.is_empty()));
+            if let Some(reply) = replies.pop_if(|_| self.cluster.id().is_some()) {
+                self.take(&reply);
+                if is_enough(&reply) {
+                    return true;
+                }
+            }
+        }
+        for reply in &replies {
+            let votes = replies.iter().filter(|it| it.cluster_id == reply.cluster_id).count();
+            if 2 * votes > replies.len() {
+                self.take(reply);
+            }
+        }
+        is_answered
     }
 
     /// Waits at most `time` until all running nodes have the map `version`.
@@ -145,6 +162,7 @@ impl MapFollower {
         gauge!("cluster_map_version").set(self.live.map_version() as f64);
         // A map from the start, such as a stored one, gives the process its cluster ID.
         self.live.map().into_iter().for_each(|map| self.accept(map));
+        let held = self.cluster.security().tls().map(Tls::hold_clients);
         Box::pin(async move {
             let is_served = AtomicBool::new(false);
             let is_lost = || !is_current() && !is_served.load(Ordering::Relaxed);
@@ -172,6 +190,7 @@ impl MapFollower {
                 follow,
                 self.search_while(is_lost),
                 self.answer_callers(),
+                self.check_first_clients(held, is_lost),
                 self.keep_trust()
             );
         })

@@ -3723,6 +3723,9 @@ pub struct TlsWarnings {
     /// Why the automatic renewal fails, or would fail now. Empty if it works, or is off.
     #[prost(string, tag = "3")]
     pub renewal_error: ::prost::alloc::string::String,
+    /// Why the cluster's CAs and revocations are only in memory. Empty if they are stored.
+    #[prost(string, tag = "4")]
+    pub store_error: ::prost::alloc::string::String,
 }
 /// A certificate that expires soon or has expired.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -118,6 +118,7 @@ impl Security {
                 expiring: expiring.collect(),
                 reload_error,
                 renewal_error,
+                store_error: tls.store_error().unwrap_or_default(),
             }),
         })
     }

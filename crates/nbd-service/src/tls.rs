@@ -5,7 +5,7 @@ mod renewal;
 use std::ffi::OsString;
 use std::path::Path;
 
-pub use nbd_tls::{LoadError, Tls};
+pub use nbd_tls::{HeldClients, LoadError, Tls, Unstored};
 
 pub use self::renewal::{RENEWAL_DUE, RENEWAL_PATH, renew_client};
 use crate::Shutdown;

@@ -13,11 +13,12 @@ use std::sync::{Arc, Weak};
 
 use metrics::{describe_gauge, gauge};
 use nbd_planted::{Fault, is_planted};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tracing::{error, info};
 
-use crate::files::{Authorities, Files, Owner};
+use crate::distributed::Distributed;
+use crate::files::{Authorities, Files, Owner, revoked_by};
 use crate::limits::{POLL_INTERVAL, SETTLE_TIME};
 use crate::loaded::Loaded;
 use crate::pinned::Servers;
@@ -36,8 +37,8 @@ struct Shared {
     /// The streams whose peer has a certificate. Closed ones stay until the list is full.
     streams: Mutex<Vec<Weak<Secured>>>,
     renewal_error: Mutex<Option<String>>,
-    /// Revocation lists that the directory cannot store, in PEM format.
-    unstored_lists: Mutex<String>,
+    /// Its lock comes before that of `problems`.
+    distributed: Mutex<Distributed>,
 }
 
 /// Reports that other files have taken effect.
@@ -106,7 +107,7 @@ impl Tls {
             problems: Mutex::default(),
             streams: Mutex::default(),
             renewal_error: Mutex::default(),
-            unstored_lists: Mutex::default(),
+            distributed: Mutex::default(),
         }))
     }
 
@@ -196,12 +197,6 @@ impl Tls {
         self.apply(&self.read())
     }
 
-    /// Loads revocation lists in PEM format that the directory cannot store. This blocks.
-    pub fn load_revocations(&self, lists: String) {
-        *self.0.unstored_lists.lock() = lists;
-        self.reload();
-    }
-
     /// Reloads changed files and updates the metrics, for ever. Run it once for each directory.
     #[must_use]
     pub fn follow(&self) -> BoxFuture<'static, Infallible> {
@@ -234,6 +229,18 @@ impl Tls {
         Arc::clone(&self.0.loaded.borrow())
     }
 
+    pub(crate) fn distributed(&self) -> MutexGuard<'_, Distributed> {
+        self.0.distributed.lock()
+    }
+
+    pub(crate) fn add_revoked(&self, lists: &str) {
+        let listed = revoked_by(lists);
+        let _only_reload = self.0.problems.lock();
+        let mut new = Loaded::clone(&self.loaded());
+        new.add_revoked(listed);
+        self.put_into_effect(new, "revocations of the cluster loaded");
+    }
+
     /// Makes a later revocation close `stream`. Also covers one that came during the handshake.
     pub(crate) fn register(&self, stream: &Arc<Secured>) {
         let Some(peer) = stream.peer() else { return };
@@ -261,30 +268,34 @@ impl Tls {
 
     fn read(&self) -> Files {
         let mut files = Files::read(&self.0.dir, self.loaded().owner);
-        files.add_revocations(&self.0.unstored_lists.lock());
+        self.distributed().complete(&mut files);
         files
     }
 
     fn apply(&self, files: &Files) -> Vec<LoadError> {
         let mut known = self.0.problems.lock();
-        let old = self.loaded();
-        let (new, problems) = old.next(files);
+        let (new, problems) = self.loaded().next(files);
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
             let (file, reason) = (problem.path.display(), &problem.reason);
             error!(%file, reason, "cannot use a TLS file: valid files stay in effect");
         }
-        if new.differs_from(&old) {
-            self.0.loaded.send_replace(Arc::new(new));
-            self.log_state("TLS files reloaded");
-            if !is_planted(Fault::RevokedStaysConnected) {
-                self.close_streams(|peer| self.is_revoked(peer));
-            }
-        }
+        self.put_into_effect(new, "TLS files reloaded");
         if is_planted(Fault::ReloadDisconnects) && !problems.is_empty() {
             self.close_streams(|_| true);
         }
         known.clone_from(&problems);
         problems
+    }
+
+    /// The caller holds the lock of `problems`.
+    fn put_into_effect(&self, new: Loaded, event: &str) {
+        if new.differs_from(&self.loaded()) {
+            self.0.loaded.send_replace(Arc::new(new));
+            self.log_state(event);
+            if !is_planted(Fault::RevokedStaysConnected) {
+                self.close_streams(|peer| self.is_revoked(peer));
+            }
+        }
     }
 
     /// A process that loads a revocation closes the connections of this certificate.

@@ -142,6 +142,10 @@ impl Files {
         }
     }
 
+    pub(crate) fn replace_cas(&mut self, certificates: &str) {
+        self.ca.text = Ok(Some(certificates.to_owned()));
+    }
+
     /// The lists are as trustworthy as `ca-cert.pem` beside them, so signatures are not checked.
     /// Also returns the highest number of a list, which a CA raises with each change.
     pub(crate) fn revoked(&self) -> Result<(HashSet<CertificateId>, u64), LoadError> {
@@ -157,9 +161,7 @@ impl Files {
                 .map_err(|_| self.crl.error("a revocation list is damaged; copy the file again"))?;
             number =
                 number.max(list.crl_number().and_then(|it| u64::try_from(it).ok()).unwrap_or(0));
-            let issuer = list.issuer().as_raw();
-            let serials = list.iter_revoked_certificates().map(|entry| entry.raw_serial());
-            revoked.extend(serials.map(|serial| (issuer.to_vec(), serial_text(serial))));
+            revoked.extend(listed(&list));
         }
         Ok((revoked, number))
     }
@@ -214,6 +216,19 @@ impl Content {
         Certificate::from_der(der)
             .ok_or_else(|| self.error("a certificate is damaged; copy the file again"))
     }
+}
+
+/// The certificates that the usable lists in the PEM text `lists` revoke.
+pub(crate) fn revoked_by(lists: &str) -> HashSet<CertificateId> {
+    let lists = pem::objects::<CertificateRevocationListDer<'static>>(lists).unwrap_or_default();
+    let parsed = lists.iter().filter_map(|der| CertificateRevocationList::from_der(der).ok());
+    parsed.flat_map(|(_, list)| listed(&list)).collect()
+}
+
+fn listed(list: &CertificateRevocationList<'_>) -> Vec<CertificateId> {
+    let issuer = list.issuer().as_raw();
+    let serials = list.iter_revoked_certificates().map(|entry| entry.raw_serial());
+    serials.map(|serial| (issuer.to_vec(), serial_text(serial))).collect()
 }
 
 fn read_text(path: &Path) -> io::Result<String> {

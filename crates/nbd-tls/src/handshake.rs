@@ -98,7 +98,19 @@ impl Tls {
         Box::pin(async move {
             let local = tcp.local_addr().ok().map(|address| address.ip().to_canonical());
             let handshake = Handshake::server(self.loaded(), port, local);
-            self.secure(tcp, handshake.map_err(|error| Refusal::from_rustls(&error))?).await
+            let handshake = handshake.map_err(|error| Refusal::from_rustls(&error))?;
+            let presented = Arc::clone(&handshake.presented);
+            let stream = self.secure(tcp, handshake).await?;
+            // Processes never wait, because they bring each other the revocations.
+            if let Some(peer) = presented.get().filter(|peer| peer.identity.role.may_attach()) {
+                self.wait_while_held().await;
+                if self.is_revoked(peer) {
+                    let mut refusal = Refusal::from(Reason::Revoked);
+                    refusal.peer = Some(peer.identity.clone());
+                    return Err(refusal);
+                }
+            }
+            Ok(stream)
         })
     }
 

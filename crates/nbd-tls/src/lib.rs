@@ -10,6 +10,7 @@
 //! ```
 //!
 //! - `directory`: [`Tls`], which follows the files and closes the streams of revoked peers.
+//! - `distributed`: the cluster's CAs and revocations, while they are not in the files.
 //! - [`files`]: the names of the files, and their parsers.
 //! - [`pem`]: splits PEM files into their blocks.
 //! - `loaded`: decides which changed files take effect.
@@ -26,6 +27,7 @@
 
 mod blocking;
 mod directory;
+mod distributed;
 mod expiry;
 pub mod files;
 mod handshake;
@@ -44,6 +46,7 @@ mod verify;
 
 pub use blocking::BlockingStream;
 pub use directory::{Changes, Tls};
+pub use distributed::{HeldClients, Unstored};
 pub use expiry::{Expiry, warning_time};
 pub use files::LoadError;
 pub use handshake::{FIRST_BYTE, Port, Protocol};

@@ -92,12 +92,16 @@ impl Loaded {
         self.defect(&self.authorities, self.own.as_ref())
     }
 
-    fn take_revocations(&mut self, files: &Files) -> Result<(), LoadError> {
-        let (listed, number) = files.revoked()?;
-        self.revocation_number = number;
+    pub(crate) fn add_revoked(&mut self, listed: HashSet<CertificateId>) {
         if !listed.is_subset(&self.revoked) {
             Arc::make_mut(&mut self.revoked).extend(listed);
         }
+    }
+
+    fn take_revocations(&mut self, files: &Files) -> Result<(), LoadError> {
+        let (listed, number) = files.revoked()?;
+        self.revocation_number = number;
+        self.add_revoked(listed);
         Ok(())
     }
 

@@ -159,6 +159,13 @@ pub(crate) async fn guard(
         request.extensions_mut().insert(audit_body.clone());
     }
 
+    // The saved map may have a removed token. A certificate has waited in its handshake.
+    if let Some(tls) = &api.tls
+        && class == PathClass::Guarded
+        && certificate(&request).is_none()
+    {
+        tls.wait_while_held().await;
+    }
     let who = match class {
         PathClass::Guarded => api.authenticate(&request).or_else(|refusal| {
             let known = certificate(&request).filter(|it| it.role != nbd_tls::Role::None);

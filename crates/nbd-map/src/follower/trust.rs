@@ -1,22 +1,52 @@
-//! Writes the CAs and revocations of each map into the TLS directory of the process.
+//! Puts the CAs and revocations of each map into effect, and writes them into the TLS directory.
 //!
-//! They then also hold at the next start, before any node answers. With a read-only mount, such as
-//! a Secret, the process keeps the revocations in memory.
+//! They hold in memory even if the disk is full or read-only. The files make them hold at the next
+//! start too, before any node answers. The files can be old, so the first clients wait for a map.
 
 use std::io::ErrorKind;
 use std::time::Duration;
 
 use nbd_api::enrolment::Trust;
+use nbd_service::tls::{HeldClients, Tls, Unstored};
 use nbd_service::workers::run_blocking;
 use tokio::time::timeout;
-use tracing::error;
+use tracing::{error, info};
 
-use super::MapFollower;
+use super::{MapFollower, PAUSE_MAX};
 
 /// Also mends files that somebody has overwritten with an old copy.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The longest delay of a client. An admin must reach the control API even if all nodes hang.
+const HOLD_MAX: Duration = Duration::from_secs(2);
+
 impl MapFollower {
+    /// Applies the revocations of the newest map. No failed or hung disk can prevent that.
+    pub(super) fn load_revocations(&self) {
+        if let Some(tls) = self.cluster.security().tls()
+            && let Some(access) = self.live.map().and_then(|map| map.access.clone())
+        {
+            tls.load_revocations(access.revocation_lists.clone());
+        }
+    }
+
+    /// Asks for the map before it lets clients in, until this process has had contact with a node.
+    pub(super) async fn check_first_clients(
+        &self,
+        held: Option<HeldClients>,
+        is_lost: impl Fn() -> bool,
+    ) {
+        let Some(mut held) = held else { return };
+        while is_lost() {
+            if timeout(PAUSE_MAX, held.arrived()).await.is_ok() {
+                if self.ask_for_current(HOLD_MAX).await {
+                    return;
+                }
+                held.release();
+            }
+        }
+    }
+
     /// Returns only if the process has no TLS directory.
     pub(super) async fn keep_trust(&self) {
         let Some(tls) = self.cluster.security().tls() else { return };
@@ -31,23 +61,43 @@ impl MapFollower {
             let (tls, ca_certificates) = (tls.clone(), access.ca_certificates.clone());
             let trust =
                 Trust { ca_certificates, revocation_lists: access.revocation_lists.clone() };
-            let install = move || match nbd_ca::install_trust(tls.dir(), &trust) {
-                // A list's number also confirms the CAs, so a change of the CA needs the files.
-                Err(nbd_ca::Error::Io { cause, .. })
-                    if cause.kind() == ErrorKind::ReadOnlyFilesystem
-                        && tls.has_only_cas(&trust.ca_certificates) =>
-                {
-                    tls.load_revocations(trust.revocation_lists);
-                    Ok(None)
-                }
-                result => result.map(|is_new| is_new.then(|| tls.reload())),
-            };
-            let error = run_blocking(install).await.err().map(|error| error.to_string());
-            if error.is_some() && error != logged {
-                error!(error, "cannot store the cluster's revocations: check the TLS directory");
+            let error = run_blocking(move || store(&tls, &trust)).await.err();
+            match &error {
+                _ if error == logged => {}
+                Some(error) => error!(
+                    error,
+                    "cannot store the cluster's CAs and revocations: check the TLS directory and \
+                     its disk"
+                ),
+                None => info!("the cluster's CAs and revocations are stored again"),
             }
             logged = error;
             let _ = timeout(CHECK_INTERVAL, next).await;
         }
     }
+}
+
+/// Writes the files, or else keeps their content in memory. **Blocks.**
+fn store(tls: &Tls, trust: &Trust) -> Result<(), String> {
+    let error = match nbd_ca::install_trust(tls.dir(), trust) {
+        Ok(is_new) => {
+            tls.load_unstored(Unstored::Nothing, None);
+            if is_new {
+                tls.reload();
+            }
+            return Ok(());
+        }
+        Err(error) => error,
+    };
+    let unstored = nbd_ca::missing_trust(tls.dir(), trust);
+    let nbd_ca::Error::Io { cause, .. } = &error else {
+        tls.load_unstored(unstored, None);
+        return Err(error.to_string());
+    };
+    // A mounted Secret is read-only on purpose, and gets its lists from `nbd-kube`.
+    let is_expected =
+        cause.kind() == ErrorKind::ReadOnlyFilesystem && matches!(unstored, Unstored::Lists(_));
+    let error = (!is_expected).then(|| error.to_string());
+    tls.load_unstored(unstored, error.clone());
+    error.map_or(Ok(()), Err)
 }

@@ -5,6 +5,7 @@ mod bundle;
 mod ca;
 mod company_ca;
 mod foreign_files;
+mod full_disk;
 pub(crate) mod https;
 pub(crate) mod interop;
 mod mutual;

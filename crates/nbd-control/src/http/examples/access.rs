@@ -70,6 +70,7 @@ pub(super) fn examples() -> Vec<Example> {
             revocation_number: 3,
             serial: SERIAL.into(),
             has_ca_keys: true,
+            store_error: None,
         }),
     ];
     examples.extend(enrolment());

@@ -8,7 +8,7 @@ use super::{Overview, warning};
 
 /// The advice for a process whose revocation list is older than that of the record.
 pub(super) const FOLLOW_MAP: &str = "it takes the list from the cluster within seconds; if not, \
-    check its log, its link to the nodes, and that it can write to its TLS directory";
+    check its log and its link to the nodes";
 
 /// What health needs of the access record.
 #[derive(Debug)]
@@ -29,17 +29,29 @@ impl Overview {
     }
 }
 
+/// The warning about a process that keeps CAs or revocations in memory. `error` names the file.
+pub(super) fn not_stored(node: Option<&str>, who: &str, error: &str) -> HealthWarning {
+    let message = format!("{who} cannot store the cluster's CAs and revocations: {error}");
+    let advice = "free space on the disk of that file, or make its directory writable; until \
+                  then, revocations hold in memory, and a change of the CA waits";
+    warning("revocations_not_stored", node, message, advice.to_owned())
+}
+
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     let Some(access) = &overview.access else { return Vec::new() };
     let mut warnings = Vec::new();
     for (machine, answer) in &access.machines {
+        let store_error = answer.as_ref().ok().and_then(|process| process.store_error.as_deref());
+        let who = format!("the control API of {machine}");
+        warnings.extend(store_error.map(|error| not_stored(Some(machine), &who, error)));
         let mut warn = |kind: &str, problem: &str, advice: &str| {
-            let message = format!("the control API of {machine} {problem}");
+            let message = format!("{who} {problem}");
             warnings.push(warning(kind, Some(machine), message, advice.to_owned()));
         };
         match answer {
             Ok(process) => {
-                if process.revocation_number.max(1) < access.revocation_number {
+                let is_old = process.revocation_number.max(1) < access.revocation_number;
+                if is_old && store_error.is_none() {
                     let problem = "has an old revocation list, and may admit revoked keys";
                     warn("revocations_outdated", problem, FOLLOW_MAP);
                 }
@@ -90,7 +102,15 @@ mod tests {
 
     fn process(revocation_number: u64, has_ca_keys: bool) -> ControlProcess {
         let [version, instance, serial] = [""; 3].map(str::to_owned);
-        ControlProcess { version, instance, map_version: 1, revocation_number, serial, has_ca_keys }
+        ControlProcess {
+            version,
+            instance,
+            map_version: 1,
+            revocation_number,
+            serial,
+            has_ca_keys,
+            store_error: None,
+        }
     }
 
     #[test]

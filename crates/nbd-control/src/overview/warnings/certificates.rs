@@ -6,7 +6,7 @@ use nbd_api::HealthWarning;
 use nbd_rpc::v1;
 use nbd_tls::files::{CA_CERT, CA_CRL, SERVER_CERT};
 
-use super::access::FOLLOW_MAP;
+use super::access::{FOLLOW_MAP, not_stored};
 use super::{duration, warning};
 use crate::limits::CERTIFICATE_WARNING_MS;
 use crate::overview::Overview;
@@ -48,7 +48,7 @@ fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
     let change_ca = if access.is_some() { ROTATE } else { CHANGE_CA };
     for (node, who, tls, is_enrolled) in processes {
         let Some(tls) = tls else { continue };
-        let v1::TlsWarnings { expiring, reload_error, renewal_error } =
+        let v1::TlsWarnings { expiring, reload_error, renewal_error, store_error } =
             tls.warnings.clone().unwrap_or_else(|| of_earlier_release(tls.expires_ms, now_ms));
         let (renew, mend_renewal) =
             if is_enrolled { (RENEW_LOCALLY, START_CONTROL) } else { (RENEW, MEND_RENEWAL) };
@@ -62,7 +62,14 @@ fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
             };
             warnings.push(warning("certificate_expires", node, message, advice.to_owned()));
         }
-        if list_of(tls).is_some_and(|number| Some(number) < newest_list) {
+        if !store_error.is_empty() {
+            // The control API that answers may be among those of the machines, which have names.
+            let is_own = overview.own_tls.as_ref() == Some(tls);
+            let mut named = access.iter().flat_map(|it| &it.machines).flat_map(|it| &it.1);
+            if !(is_own && named.any(|it| it.serial == tls.serial)) {
+                warnings.push(not_stored(node, &who, &store_error));
+            }
+        } else if list_of(tls).is_some_and(|number| Some(number) < newest_list) {
             let message = format!("{who} has an old revocation list, and may admit revoked keys");
             let advice = match access {
                 Some(_) => FOLLOW_MAP.to_owned(),

@@ -43,7 +43,7 @@ impl Loaded {
 impl Api {
     pub(crate) async fn own_process(&self) -> ControlProcess {
         let (record, tls) = (self.access_record(), self.tls.as_ref());
-        // Tokens come from the map, and revocations from the files.
+        // Tokens come from the map, and revocations from the TLS directory.
         let of_map = record.as_ref().map_or(0, |record| record.revocation_number());
         let signing = self.ca.clone().zip(record);
         ControlProcess {
@@ -58,6 +58,7 @@ impl Api {
                 signing.is_some_and(|(ca, record)| ca.has_keys(&record))
             })
             .await,
+            store_error: tls.and_then(nbd_tls::Tls::store_error),
         }
     }
 

@@ -1,12 +1,15 @@
 //! A small loop-mounted ext4 file system that a test can fill.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use nbd_testkit::{Ext4Image, tools};
 use tempfile::TempDir;
+
+const FILLER: &str = "filler";
 
 /// A mounted file system. Dropping it unmounts it and removes its image.
 pub(crate) struct SmallDisk {
@@ -41,6 +44,27 @@ impl SmallDisk {
     /// The mount point.
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Takes all free space, as the files of another program would.
+    pub(crate) fn fill(&self) {
+        let path = self.path.join(FILLER);
+        let mut file = File::options().create(true).append(true).open(path).unwrap();
+        // The file system refuses a large write while it still has room for small ones.
+        for bytes in [1 << 20, 1 << 10] {
+            let error = loop {
+                if let Err(error) = file.write_all(&vec![1; bytes]).and_then(|()| file.sync_all()) {
+                    break error;
+                }
+            };
+            assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
+            file.sync_all().unwrap();
+        }
+    }
+
+    /// Undoes [`Self::fill`].
+    pub(crate) fn free(&self) {
+        fs::remove_file(self.path.join(FILLER)).unwrap();
     }
 }
 
