@@ -13,3 +13,5 @@ mod rotation;
 mod scenario;
 pub(crate) mod support;
 mod surroundings;
+pub(crate) mod traffic;
+mod upgrade;

@@ -6,23 +6,16 @@ mod long {
     use std::time::{Duration, Instant};
 
     use nbd_ca::Addresses;
-    use nbd_testkit::load::{FinishedLoad, Load, LoadOptions};
-    use nbd_testkit::{Target, binary, noise, wait_until, without_settings};
-    use nbd_tls::Tls;
+    use nbd_testkit::{binary, noise, wait_until, without_settings};
     use serde_json::Value;
     use tempfile::TempDir;
 
     use crate::setup::support::{Client, Machine, Member, SMALL_NODE};
+    use crate::setup::traffic::{Traffic, target};
     use crate::up::support::exits;
 
     /// The time that `init`, two joins and the copies may take together.
     const THREE_COPIES_MAX: Duration = Duration::from_secs(60);
-
-    /// Verified clients of one machine's load balancer.
-    struct Traffic {
-        target: Target,
-        load: Load,
-    }
 
     #[test]
     fn a_cluster_grows_outlives_its_first_machine_and_restarts() {
@@ -78,36 +71,6 @@ mod long {
         assert!(export(&web) == image);
         assert_eq!(admissions(&guest.dir.join("tls"), &machines), 0);
         assert_eq!(admissions(&a.dir.join("tls/root"), &machines), 0);
-    }
-
-    impl Traffic {
-        fn start(client: &Client, machine: &Machine) -> Self {
-            let options = LoadOptions {
-                volume: format!("load-{}", machine.name),
-                threads: 2,
-                depth: 4,
-                region_bytes: 256 << 10,
-                pace: 20,
-                ..LoadOptions::default()
-            };
-            let size = format!("--size={}", options.volume_bytes());
-            machine.run(&["volume", "create", &options.volume, &size]);
-            let target = target(&client.dir.join("tls"), machine);
-            Self { load: Load::start(std::slice::from_ref(&target), options), target }
-        }
-
-        fn make_progress(&self) {
-            self.load.expect_answers(10);
-        }
-
-        fn stop(self) -> FinishedLoad {
-            self.make_progress();
-            self.load.stop().unwrap()
-        }
-    }
-
-    fn target(tls: &Path, machine: &Machine) -> Target {
-        Target::external(&machine.name, machine.nbd).with_tls(Tls::open_client(tls).unwrap())
     }
 
     /// How many machines let this TLS directory attach a volume.
