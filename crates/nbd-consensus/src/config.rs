@@ -38,8 +38,9 @@ pub struct GroupConfig {
     /// The election timeout: ticks without a leader until a follower campaigns. Default: 12 (300 ms
     /// at 25 ms per tick).
     ///
-    /// Must be well above the slowest flush. Must be equal on all replicas, because leases depend
-    /// on it. After [`STEP_DOWN_ELECTIONS`](crate::limits::STEP_DOWN_ELECTIONS) timeouts without a
+    /// Must be equal on all replicas, because leases depend on it. A flush may take longer.
+    ///
+    /// After [`STEP_DOWN_ELECTIONS`](crate::limits::STEP_DOWN_ELECTIONS) timeouts without a
     /// majority, a leader steps down within one further timeout.
     pub election_ticks: u32,
     /// Ticks from one heartbeat to the next. Default: 2.

@@ -145,6 +145,8 @@ faults! {
         OldWriterAccepted = "old-writer-accepted",
         /// The log admits every writer, and trusts what the front end has checked before.
         FrontEndDecides = "front-end-decides",
+        /// An election ends with its timeout, even if the votes are still being flushed.
+        LateVotesIgnored = "late-votes-ignored",
     }
 
     /// The faults that the unit tests of `nbd-replica` find, with their names.

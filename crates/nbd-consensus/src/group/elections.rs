@@ -92,7 +92,9 @@ impl Group {
         let allowed = if self.is_only_voter() {
             self.is_log_persisted()
         } else {
-            !self.election_timer.in_restart_wait() && !self.election_timer.in_lease()
+            !self.election_timer.in_restart_wait()
+                && !self.election_timer.in_lease()
+                && !self.is_storing_vote()
         };
         // Two empty voters of a new shard must not elect each other.
         allowed

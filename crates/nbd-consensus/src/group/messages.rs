@@ -50,6 +50,7 @@ impl Group {
         self.record_contact(&message);
         self.renew_lease(&message);
         self.withdraw_for_rival(&message);
+        self.count_vote(&message);
         if self.log_frozen {
             strip_log_updates(&mut message);
         }
@@ -85,6 +86,9 @@ impl Group {
             _ if self.is_too_risky_for_copy(message) => Some("this log is a copy, and may be old"),
             MessageType::MsgAppend if message.index == 0 && self.awaits_first_resync() => {
                 Some("this replica must begin with a snapshot")
+            }
+            MessageType::MsgRequestPreVote if self.is_storing_vote() => {
+                Some("the previous election waits for this replica's disk")
             }
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 if self.election_timer.in_restart_wait() {

@@ -134,9 +134,14 @@ fn fault_sends_early(kind: MessageType) -> bool {
     }
 }
 
-/// Prepares a heartbeat response to bypass pending appends. Returns false for other messages. The
-/// leader's reads and quorum checks need these responses, and must not depend on follower disks.
+/// Prepares a message to bypass pending appends. Returns false if it must wait for them.
+///
+/// The leader's reads and quorum checks need heartbeat responses, and must not depend on follower
+/// disks. A granted pre-vote promises nothing, and counts only within one short round.
 fn bypass_disk(message: &mut eraftpb::Message) -> bool {
+    if message.msg_type == MessageType::MsgRequestPreVoteResponse {
+        return !message.reject;
+    }
     if message.msg_type != MessageType::MsgHeartbeatResponse
         || is_planted(Fault::InstallWaitsForIdleLog)
     {

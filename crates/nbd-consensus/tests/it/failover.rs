@@ -54,6 +54,27 @@ fn a_silent_leader_is_replaced_within_20_ticks() {
     elects_in_one_term_within(20, false);
 }
 
+// Bug: each election was replaced by the next one before its votes were durable.
+#[test]
+fn slow_disks_elect_a_leader_in_one_term() {
+    let periods = [1, 16, 40, 200];
+    for periods in periods.iter().flat_map(|one| periods.map(|other| [*one, other])) {
+        for (extra_ticks, ahead) in [([0, 0], None), ([0, 7], Some(2)), ([11, 2], Some(1))] {
+            let mut cluster = leaderless(extra_ticks, ahead, None);
+            let term = cluster.group(0).status().term;
+            for tick in 1..=20 + 5 * periods[0].max(periods[1]) {
+                cluster.advance(TICK);
+                for at in [1, 2].into_iter().filter(|at| tick % periods[at - 1] == 0) {
+                    while cluster.persist(at) || cluster.apply(at) {}
+                }
+                while cluster.deliver(false) {}
+            }
+            let leader = (1..3).map(|at| cluster.group(at).status()).find(|it| it.serving);
+            assert_eq!(leader.map(|it| it.term.0), Some(term.0 + 1), "{periods:?} {ahead:?}");
+        }
+    }
+}
+
 #[test]
 fn a_rival_that_receives_nothing_prevents_only_one_campaign() {
     let mut cluster = Cluster::new(3, 1, |_| ());

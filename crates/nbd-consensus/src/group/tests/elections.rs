@@ -56,6 +56,43 @@ fn no_vote_during_a_lease_even_after_a_broken_connection() {
 }
 
 #[test]
+fn a_late_vote_counts_only_while_the_election_is_undecided() {
+    let timed_out_candidate = || {
+        let mut group = replica(|_| ());
+        group.step(NOW, Input::Campaign);
+        let vote = deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2, 2));
+        ticks(&mut group, 100);
+        assert_eq!(group.status().role, Role::Candidate, "its own vote is not durable yet");
+        assert!(deliver(&mut group, &message(MessageType::MsgRequestPreVote, 3, 3)).is_empty());
+        group.step(NOW, Input::Persisted(vote.appends[0].ready));
+        ticks(&mut group, 24);
+        assert_eq!(group.status().role, Role::PreCandidate);
+        group
+    };
+    let vote_of = |from, term| message(MessageType::MsgRequestVoteResponse, from, term);
+    let mut group = timed_out_candidate();
+    deliver(&mut group, &vote_of(2, 1));
+    assert_eq!(group.status().role, Role::PreCandidate, "a vote of an earlier term");
+    let rival = Message { log_term: 1, index: 1, ..message(MessageType::MsgRequestPreVote, 3, 3) };
+    deliver(&mut group, &rival);
+    assert_eq!(group.status().role, Role::Follower, "it withdraws from the next election only");
+    let won = deliver(&mut group, &vote_of(2, 2));
+    assert_eq!((group.status().role, group.status().term.0), (Role::Leader, 2));
+
+    // The leader hears nobody, steps down and times out again.
+    group.step(NOW, Input::Persisted(won.appends[0].ready));
+    ticks(&mut group, 100);
+    deliver(&mut group, &vote_of(3, 2));
+    assert_eq!((group.status().role, group.status().term.0), (Role::PreCandidate, 2));
+
+    let mut group = timed_out_candidate();
+    deliver(&mut group, &message(MessageType::MsgHeartbeat, 3, 2));
+    ticks(&mut group, 24);
+    deliver(&mut group, &vote_of(2, 2));
+    assert_eq!(group.status().role, Role::PreCandidate, "another replica has won");
+}
+
+#[test]
 fn a_former_leader_gives_no_vote_while_a_front_end_shares_its_lease() {
     let (mut group, end) = (replica(|_| ()), Timestamp(100));
     group.share_lease(end);
