@@ -39,6 +39,7 @@ use bytes::Bytes;
 use nbd_access::Principal;
 use nbd_model::{FormatLevel, Outcome, Owner, ShardId, ShardOrigin, VolumeId, VolumeInfo, command};
 use nbd_net::Backoff;
+use nbd_planted::{Fault, is_planted};
 use nbd_relay::Caller;
 use nbd_service::Shutdown;
 use tokio::sync::watch;
@@ -58,9 +59,13 @@ pub use links::NodeChannels;
 pub use served::ServedShards;
 pub use session::{SessionClient, SessionError, SessionEvent, Signal};
 
-/// Timeout for one attempt to reach a leader. A healthy leader answers within milliseconds, and a
-/// leader without a majority steps down well before the timeout.
+/// Timeout for a first attempt to reach a leader. A healthy leader answers within milliseconds, and
+/// a leader without a majority steps down well before the timeout.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
+
+/// Each attempt that times out doubles the timeout, up to this limit. An attempt may need a commit,
+/// and slow disks would never finish one in time. A new leader ends the attempt at once.
+const SLOW_ATTEMPT_MAX: Duration = Duration::from_secs(320);
 
 /// Initial delay after a failed attempt, unless the route changes. Doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -331,16 +336,21 @@ impl ShardClient {
     {
         let mut route = self.route.clone();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut limit = ATTEMPT_MAX;
         loop {
             let leader = route.borrow_and_update().usable().cloned();
             let until = match leader {
                 None => None,
                 Some(leader) => tokio::select! {
-                    result = timeout(ATTEMPT_MAX, call(leader.clone())) => match result {
+                    result = timeout(limit, call(leader.clone())) => match result {
                         Ok(Ok(answer)) => return Ok(Ok(answer)),
                         Ok(Err(RunError::Moved(to))) if self.learn(to) => return Ok(Err(to)),
                         Ok(Err(RunError::Stopped(_))) => return Err(GroupStopped),
-                        Ok(Err(_)) | Err(_) => Some(backoff.next_deadline()),
+                        Ok(Err(_)) => Some(backoff.next_deadline()),
+                        Err(_) => {
+                            limit = after_timeout(limit);
+                            Some(backoff.next_deadline())
+                        }
                     },
                     moved = leader_changed(&mut route, &leader) => {
                         moved?;
@@ -354,6 +364,11 @@ impl ShardClient {
             }
         }
     }
+}
+
+/// The timeout of the next attempt, after one that has exceeded `limit`.
+fn after_timeout(limit: Duration) -> Duration {
+    if is_planted(Fault::AttachTimeoutFixed) { limit } else { SLOW_ATTEMPT_MAX.min(2 * limit) }
 }
 
 /// Waits until the route names a leader other than `current`.

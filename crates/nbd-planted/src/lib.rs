@@ -255,6 +255,10 @@ faults! {
         WriterIdReused = "writer-id-reused",
         /// A deletion without force ignores a single writer that is between two connections.
         HeldVolumeDeleted = "held-volume-deleted",
+        /// A connection counts as working if small packets pass.
+        LinksUnpadded = "links-unpadded",
+        /// Each attempt to attach gets the same time, even if a flush takes longer.
+        AttachTimeoutFixed = "attach-timeout-fixed",
     }
 
     /// The faults that the test of redirects in `nbd-store` finds, with their names.

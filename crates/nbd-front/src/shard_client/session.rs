@@ -28,7 +28,7 @@ use nbd_session::{
     AttachmentState, ClientSession, MutationResult, Query, QueryId, ReadRoute, Resend,
 };
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tracing::{debug, info};
 
 use self::credit::Account;
@@ -38,7 +38,8 @@ use super::remote::{self, RemoteAttachment};
 use super::spare_relays::Demand;
 use super::status::AttachmentStatus;
 use super::{
-    ATTEMPT_MAX, BACKOFF_MAX, BACKOFF_MIN, CLOSE_STOPPING_MAX, ClientInfo, ShardClient, sleep_until,
+    ATTEMPT_MAX, BACKOFF_MAX, BACKOFF_MIN, CLOSE_STOPPING_MAX, ClientInfo, ShardClient,
+    after_timeout, sleep_until,
 };
 use crate::attachment::{AttachError, AttachmentEvent, BudgetShare, QueryData, ReadBuffer};
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, NOTIFICATIONS_MAX, REQUESTS_IN_FLIGHT_MAX};
@@ -71,6 +72,8 @@ enum SignalKind {
     FollowerCheck,
     /// An attempt to attach has finished.
     Attempt(Box<Result<NewAttachment, AttachError>>),
+    /// An attempt to attach has timed out.
+    AttemptOverdue,
     /// The route changed (`true`), or its sender was dropped (`false`).
     Route(bool),
     /// It is time for another attempt.
@@ -108,6 +111,7 @@ enum State {
     Attaching {
         leader: LeaderAddress,
         attempt: Attempt,
+        deadline: Instant,
     },
     Local {
         local: Box<dyn LocalAttachment>,
@@ -137,6 +141,8 @@ pub struct SessionClient {
     route: watch::Receiver<Route>,
     state: State,
     backoff: Backoff,
+    /// The timeout of the next attempt to attach.
+    attempt_limit: Duration,
     account: Account,
     follower: Option<Box<Follower>>,
     /// Partial data of reads that must be delivered whole. Survives a change of attachment.
@@ -176,6 +182,7 @@ impl SessionClient {
             route,
             state: State::Waiting { until: None },
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
+            attempt_limit: ATTEMPT_MAX,
             account: Account::new(),
             follower: None,
             partial_reads: HashMap::new(),
@@ -384,8 +391,11 @@ impl SessionClient {
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
                 () = sleep_until(*until) => SignalKind::RetryDue,
             },
-            State::Attaching { attempt, .. } => tokio::select! {
-                opened = attempt => SignalKind::Attempt(Box::new(opened)),
+            State::Attaching { attempt, deadline, .. } => tokio::select! {
+                opened = timeout_at(*deadline, attempt) => match opened {
+                    Ok(opened) => SignalKind::Attempt(Box::new(opened)),
+                    Err(_) => SignalKind::AttemptOverdue,
+                },
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
             State::Local { answers, .. } => tokio::select! {
@@ -414,6 +424,10 @@ impl SessionClient {
             SignalKind::Follower(event) => return Ok(self.handle_follower(event)),
             SignalKind::FollowerCheck => self.check_follower(),
             SignalKind::Attempt(result) => self.attempted(*result).await?,
+            SignalKind::AttemptOverdue => {
+                self.attempt_limit = after_timeout(self.attempt_limit);
+                self.attempted(Err(AttachError::Unavailable)).await?;
+            }
             SignalKind::Route(true) => self.rerouted(),
             SignalKind::Route(false) => return Err(GroupStopped.into()),
             SignalKind::RetryDue => self.attempt(),
@@ -479,17 +493,14 @@ impl SessionClient {
         let caller = self.shard.caller(&self.client);
         let attaching = AttachRequest { session, epoch, volume, caller };
         let attempt = async move {
-            let attach = async move {
-                if let Some(replica) = shard.replica_at(&to) {
-                    return attach_local(&shard, replica, attaching).await;
-                }
-                let attached = remote::attach(shard, to, attaching, FromCaller::Hello).await;
-                attached.map(|remote| NewAttachment::Remote(Box::new(remote)))
-            };
-            let attached = tokio::time::timeout(ATTEMPT_MAX, attach).await;
-            attached.unwrap_or(Err(AttachError::Unavailable))
+            if let Some(replica) = shard.replica_at(&to) {
+                return attach_local(&shard, replica, attaching).await;
+            }
+            let attached = remote::attach(shard, to, attaching, FromCaller::Hello).await;
+            attached.map(|remote| NewAttachment::Remote(Box::new(remote)))
         };
-        self.state = State::Attaching { leader, attempt: Box::pin(attempt) };
+        let deadline = Instant::now() + self.attempt_limit;
+        self.state = State::Attaching { leader, attempt: Box::pin(attempt), deadline };
     }
 
     async fn attempted(
@@ -541,6 +552,7 @@ impl SessionClient {
             self.shard.metrics.failovers.increment(1);
         }
         self.was_attached = true;
+        self.attempt_limit = ATTEMPT_MAX;
         self.has_answered = false;
         self.state = match opened {
             NewAttachment::Local(local, answers) => State::Local { local, answers },
