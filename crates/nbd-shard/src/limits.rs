@@ -60,8 +60,8 @@ pub const PROBE_LEAD_TICKS: u32 = 40;
 /// Ticks within which the other disks must store the probe, or count as hung too: 0.5 s.
 pub const PROBE_TIMEOUT_TICKS: u32 = 20;
 
-/// The minimum duration of a slow log write: 0.5 s.
-pub const SLOW_TICKS: u32 = 20;
+/// The minimum duration of a slow log write: 0.2 s.
+pub const SLOW_TICKS: u32 = 8;
 
 /// A slow log write takes at least this many times as long as on the other disks.
 pub const SLOW_FACTOR: u32 = 8;
@@ -69,7 +69,7 @@ pub const SLOW_FACTOR: u32 = 8;
 /// The window over which a leader measures its disk: 10 s, or longer if there are few writes.
 pub const WINDOW_TICKS: u32 = 400;
 
-/// The minimum number of log writes in a measurement window.
+/// The minimum number of log writes in a measurement window, unless slow ones fill it.
 pub const WINDOW_WRITES_MIN: u32 = 16;
 
 /// The initial cooldown after a leadership transfer caused by a slow disk: 10 minutes. Each such

@@ -165,6 +165,8 @@ struct WriteStats {
     ticks: u32,
     writes: u32,
     slow: u32,
+    /// The total duration of the slow writes. A single stall counts only in part.
+    slow_ticks: u32,
 }
 
 /// Compares the disk of a leader with those of the others.
@@ -246,7 +248,10 @@ impl DiskMonitor {
         if let Some(write) = self.write.take_if(|write| write.last <= last) {
             if !write.is_timed_late {
                 self.window.writes += 1;
-                self.window.slow += u32::from(write.is_slow());
+                if write.is_slow() {
+                    self.window.slow += 1;
+                    self.window.slow_ticks += write.timer.ticks.min(STALL_TICKS);
+                }
             }
             self.finish_timer(&write.timer);
         }
@@ -301,7 +306,9 @@ impl DiskMonitor {
         if let Some(action) = self.tick_reads(committed) {
             return Some(action);
         }
-        if self.window.ticks < WINDOW_TICKS || self.window.writes < WINDOW_WRITES_MIN {
+        let has_enough =
+            self.window.writes >= WINDOW_WRITES_MIN || self.window.slow_ticks >= WINDOW_TICKS;
+        if self.window.ticks < WINDOW_TICKS || !has_enough {
             return None;
         }
         let WriteStats { writes, slow, .. } = std::mem::take(&mut self.window);

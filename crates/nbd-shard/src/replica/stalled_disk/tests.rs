@@ -136,8 +136,9 @@ fn a_disk_that_stays_much_slower_is_noticed() {
     for (own, majority_ticks, noticed) in [
         (30, 0, true),
         (30, 2, true),
-        // A busy disk may take up to half a second.
-        (15, 0, false),
+        (16, 0, true),
+        // A busy disk may take up to a fifth of a second.
+        (7, 0, false),
         // The others are busy, too.
         (30, 10, false),
         (60, 20, false),
@@ -146,6 +147,12 @@ fn a_disk_that_stays_much_slower_is_noticed() {
         let action = leader.run(2 * MINUTE, own, majority_ticks);
         assert_eq!(action.is_some(), noticed, "{own} and {majority_ticks} ticks: {action:?}");
     }
+}
+
+#[test]
+fn a_disk_that_ends_few_writes_is_noticed_as_soon() {
+    let action = Leader::new().run(MINUTE, 70, 0);
+    assert!(matches!(action, Some((DiskProblem::Slow, 400..500))), "{action:?}");
 }
 
 #[test]
