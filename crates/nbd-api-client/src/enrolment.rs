@@ -81,8 +81,8 @@ pub fn enrol(
         if is_over {
             let why = busy.unwrap_or_else(|| silent.join("; "));
             return Err(EnrolError::Unavailable(format!(
-                "{why}: check the firewall, and `nbdctl health` on a machine of the cluster; then \
-                 repeat this command"
+                "{why}: check the firewall, the MTU, and `nbdctl health` on a machine of the \
+                 cluster; then repeat this command"
             )));
         }
         thread::sleep(RETRY_DELAY);

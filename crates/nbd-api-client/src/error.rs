@@ -199,7 +199,9 @@ fn reason(error: &ureq::Error) -> String {
         ureq::Error::Timeout(ureq::Timeout::Connect | ureq::Timeout::Resolve) => {
             "connection timed out".to_owned()
         }
-        ureq::Error::Timeout(_) => "request timed out".to_owned(),
+        ureq::Error::Timeout(_) => {
+            "request timed out; if the server runs, check the MTU of the link".to_owned()
+        }
         error => error.to_string(),
     }
 }

@@ -62,7 +62,7 @@ pub enum ConnectionLost {
     #[error("the server closed the connection")]
     Closed,
     /// No in-flight request made progress for this long.
-    #[error("the server did not answer within {0:?}")]
+    #[error("the server did not answer within {0:?}: check `nbdctl health`, and the link's MTU")]
     TimedOut(Duration),
     #[error("the server violated the protocol: {0}")]
     Protocol(#[from] ExchangeError),

@@ -21,6 +21,7 @@ mod routes;
 mod temporary;
 
 use std::collections::{BTreeMap, HashMap};
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ use nbd_rpc::id_search::MixedClusters;
 use nbd_rpc::identity::{node_name, replica_id};
 use nbd_rpc::{
     CallRefusal, Callee, IdSearch, InvalidAddress, KnownCluster, Outage, Security, forward_if,
-    is_refusal, reason, v1, why_not_begun,
+    is_refusal, padding, reason, v1, why_not_begun,
 };
 use nbd_service::{ClusterConfig, LiveCluster, machine, tasks};
 use parking_lot::Mutex;
@@ -39,7 +40,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Status;
+use tonic::{Status, Streaming};
 use tracing::{debug, info, warn};
 
 use self::detour::Detours;
@@ -66,6 +67,9 @@ const CREATION_POLL: Duration = Duration::from_millis(40);
 /// Timeout for a node to accept a stream and send its first view. A healthy node needs
 /// milliseconds. HTTP/2 pings detect a frozen node sooner than this.
 const FIRST_VIEW_MAX: Duration = Duration::from_secs(3);
+
+/// Interval between tests of whether the link to a node still passes large packets.
+const LINK_TEST_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Capacity of the channel from the watchers to their shard task. Watchers wait when it is full.
 const EVENTS_MAX: usize = 64;
@@ -398,7 +402,8 @@ impl ShardTask {
         match leader {
             Some(leader) if leader.forwarded => warn!(
                 shard = %self.shard, %term, leader = %leader.node, through = leader.grpc,
-                "the leader is unreachable: another node forwards the requests"
+                "the leader is unreachable: another node forwards the requests; check the \
+                 firewall, and the MTU of the link"
             ),
             Some(leader) => info!(shard = %self.shard, %term, leader = %leader.node,
                                   at = leader.grpc, "route changed"),
@@ -463,7 +468,7 @@ enum WatchError {
     Malformed(#[from] CallRefusal),
     #[error(transparent)]
     Mixed(#[from] Box<MixedClusters>),
-    #[error("no view received within {FIRST_VIEW_MAX:?}")]
+    #[error("no view received within {FIRST_VIEW_MAX:?}: if the node runs, check the link's MTU")]
     Silent,
     #[error("the node closed the stream")]
     Closed,
@@ -524,20 +529,49 @@ impl Watcher {
         }
     }
 
-    /// Opens a stream and forwards its views until the stream ends.
-    async fn follow(&self, views: &mut u64) -> Result<std::convert::Infallible, WatchError> {
+    /// Opens a stream, and receives its first view. Both directions carry padding.
+    async fn open(&self) -> Result<(Streaming<v1::ShardView>, Option<v1::ShardView>), WatchError> {
         let mut client = self.links.client(None, &self.source.address)?;
         self.id_search.ensure().await.map_err(Box::new)?;
         let cluster = self.id_search.cluster().label(self.shard);
         let target = v1::ShardTarget { cluster, shard: self.shard.0, ..Default::default() };
-        let request = forward_if(self.source.forwarded, v1::WatchRequest { target: Some(target) });
+        let request = v1::WatchRequest { target: Some(target), padding: padding() };
+        let request = forward_if(self.source.forwarded, request);
         let open = async {
             let mut stream = client.watch(request).await?.into_inner();
             let first = stream.message().await?;
             Ok::<_, Status>((stream, first))
         };
         let opened = tokio::time::timeout(FIRST_VIEW_MAX, open).await;
-        let (mut stream, mut next) = opened.map_err(|_| WatchError::Silent)??;
+        Ok(opened.map_err(|_| WatchError::Silent)??)
+    }
+
+    /// Opens a further stream from time to time. If the link drops its padding, the connection
+    /// stalls, and its keepalive ends the streams of all shards.
+    async fn test_link(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(LINK_TEST_INTERVAL).await;
+            if self.links.claim_test(&self.source.address, LINK_TEST_INTERVAL) {
+                drop(self.open().await);
+            }
+        }
+    }
+
+    /// Opens a stream and forwards its views until the stream ends.
+    async fn follow(&self, views: &mut u64) -> Result<Infallible, WatchError> {
+        let (stream, first) = self.open().await?;
+        tokio::select! {
+            ended = self.pass_on(stream, first, views) => ended,
+            never = self.test_link() => Ok(never),
+        }
+    }
+
+    async fn pass_on(
+        &self,
+        mut stream: Streaming<v1::ShardView>,
+        mut next: Option<v1::ShardView>,
+        views: &mut u64,
+    ) -> Result<Infallible, WatchError> {
         while let Some(view) = next {
             *views += 1;
             let event = WatchEvent::View(view_from(view)?);
@@ -606,12 +640,11 @@ mod tests {
             term: 7,
             leader: Some(at(2, "n2:1")),
             serving: true,
-            excludes_at_names: false,
-            machine: 0,
             members: vec![
                 v1::ShardMember { at: Some(at(1, "n1:1")), voter: true },
                 v1::ShardMember { at: Some(at(2, "n2:1")), voter: true },
             ],
+            ..Default::default()
         }
     }
 

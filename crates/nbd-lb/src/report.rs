@@ -1,6 +1,8 @@
 //! Reports this load balancer to the nodes of shard 0, where the control API finds it.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use nbd_front::Finder;
@@ -21,6 +23,10 @@ use crate::config::{Config, host_name};
 /// How long a stop waits for the last report. A frozen node must not delay a restart for long.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The load balancer reports that it follows no node after this many rounds of answered reports. A
+/// watch needs up to a second to open again.
+const UNFOLLOWED_ROUNDS_MIN: u32 = 3;
+
 pub(crate) struct Reporter {
     /// The fields that never change.
     report: v1::BalancerTls,
@@ -30,6 +36,9 @@ pub(crate) struct Reporter {
     /// Those of the leader watches, so the reports need no connections of their own.
     channels: Channels,
     contacts: StartContacts,
+    finder: Finder,
+    /// The rounds in which a node has answered the report, since a watch was last open.
+    unfollowed_rounds: Arc<AtomicU32>,
 }
 
 impl Reporter {
@@ -48,6 +57,8 @@ impl Reporter {
             live: config.live.clone(),
             channels: finder.links().channels().clone(),
             contacts,
+            finder: finder.clone(),
+            unfollowed_rounds: Arc::default(),
         }
     }
 
@@ -71,6 +82,19 @@ impl Reporter {
         }
     }
 
+    fn links(&self) -> v1::BalancerLinks {
+        if self.finder.reaches_a_node() {
+            self.unfollowed_rounds.store(0, Ordering::Relaxed);
+        }
+        let mut leaders = self.finder.statuses().filter_map(|it| it.borrow().route.leader.clone());
+        let detoured = leaders.find(|leader| leader.forwarded);
+        v1::BalancerLinks {
+            follows_no_node: self.unfollowed_rounds.load(Ordering::Relaxed)
+                >= UNFOLLOWED_ROUNDS_MIN,
+            detoured_node: detoured.map(|leader| leader.node.to_string()).unwrap_or_default(),
+        }
+    }
+
     fn send(&self, is_stopping: bool) -> TaskSet<()> {
         let tls = self.cluster.security().status();
         let has_stale_contacts = self.contacts.are_stale();
@@ -82,17 +106,22 @@ impl Reporter {
             is_stopping,
             has_stale_contacts,
             machine_address,
+            links: Some(self.links()),
             ..self.report.clone()
         });
         let request = v1::ReportTlsRequest { cluster: self.cluster.peer_label(), balancer };
+        let round = self.unfollowed_rounds.load(Ordering::Relaxed).saturating_add(1);
         let mut calls = TaskSet::new();
         for node in config.replicas(ShardId(0)).iter().filter_map(|name| config.node(name)) {
             let address = node.addresses.grpc.to_string();
             let Ok(channel) = self.channels.to(None, &address) else { continue };
-            let request = request.clone();
+            let (request, rounds) = (request.clone(), Arc::clone(&self.unfollowed_rounds));
             calls.spawn(async move {
-                if let Err(status) = TlsReportsClient::new(channel).report_tls(request).await {
-                    debug!(address, why = reason(&status), "report to a node failed");
+                match TlsReportsClient::new(channel).report_tls(request).await {
+                    Ok(_) => rounds.store(round, Ordering::Relaxed),
+                    Err(status) => {
+                        debug!(address, why = reason(&status), "report to a node failed")
+                    }
                 }
             });
         }

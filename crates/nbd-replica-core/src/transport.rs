@@ -23,6 +23,8 @@
 //! - A broken connection suggests that the peer's process died. [`PeerEvents::connection_lost`]
 //!   fires as soon as the kernel reports the break, in either direction and even on an idle stream.
 //!   For a silent peer, it fires only when the connection times out, after about two seconds.
+//! - A link that drops large packets counts as broken. Each stream begins with
+//!   [padding](nbd_rpc::padding()), and the control lane repeats it.
 //! - The sender's thread writes small messages to the socket itself ([`nbd_rpc::run_inline`]). If
 //!   the socket is full, the connection's tasks continue later.
 //! - Modules: `address_book` maps replicas to nodes, `outbox` queues messages, `frames` encodes

@@ -60,6 +60,7 @@ impl BalancerReports {
             is_stopping: report.is_stopping,
             has_stale_contacts: report.has_stale_contacts,
             machine_address: report.machine_address.clone(),
+            links: report.links.clone(),
             version: match report.version.as_str() {
                 "" => UNREPORTED_VERSION.to_owned(),
                 version => version.to_owned(),
@@ -72,7 +73,8 @@ impl BalancerReports {
 
     fn record(&self, mut report: v1::BalancerTls, now: Instant) -> Result<(), CallRefusal> {
         let texts = [&report.name, &report.address, &report.machine_address, &report.version];
-        if texts.iter().any(|text| text.len() > PROCESS_NAME_BYTES_MAX) {
+        let detoured = report.links.as_ref().map(|links| &links.detoured_node);
+        if texts.into_iter().chain(detoured).any(|text| text.len() > PROCESS_NAME_BYTES_MAX) {
             return Err(CallRefusal::Malformed("the load balancer's name or address is too long"));
         }
         let mut entries = self.entries.lock();

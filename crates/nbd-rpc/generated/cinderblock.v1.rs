@@ -2292,6 +2292,10 @@ pub mod report_writer_reply {
 pub struct WatchRequest {
     #[prost(message, optional, tag = "1")]
     pub target: ::core::option::Option<ShardTarget>,
+    /// Bytes without a meaning, so that no stream opens over a link that drops large packets. The
+    /// first view then has padding too.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// A node's view of a shard. Each view replaces the previous one.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2318,6 +2322,9 @@ pub struct ShardView {
     /// The same number for all processes of the node's machine; 0 from an earlier release.
     #[prost(fixed64, tag = "7")]
     pub machine: u64,
+    /// See `WatchRequest.padding`.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// A replica and how to reach it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3657,6 +3664,18 @@ pub struct BalancerTls {
     /// As `GetNodeReply.version`. Version 0.1.0 sends none.
     #[prost(string, tag = "8")]
     pub version: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "9")]
+    pub links: ::core::option::Option<BalancerLinks>,
+}
+/// The problems of a load balancer's links to the nodes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BalancerLinks {
+    /// Nodes have answered its last reports, but no node has told it a leader meanwhile.
+    #[prost(bool, tag = "1")]
+    pub follows_no_node: bool,
+    /// A leader's node that it reaches only through another node. Empty if there is none.
+    #[prost(string, tag = "2")]
+    pub detoured_node: ::prost::alloc::string::String,
 }
 /// What a node remembers of a load balancer's process. The first four fields are from its reports.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3681,6 +3700,8 @@ pub struct KnownBalancer {
     pub machine_address: ::prost::alloc::string::String,
     #[prost(string, tag = "9")]
     pub version: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "10")]
+    pub links: ::core::option::Option<BalancerLinks>,
 }
 /// The state of a process that has a TLS directory.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4788,6 +4809,9 @@ pub struct BrokenLink {
     /// Why the latest attempt failed.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    /// In that attempt, the peer has answered a small call, but not a large one.
+    #[prost(bool, tag = "5")]
+    pub drops_large_packets: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetDiagnosticsRequest {
@@ -8086,12 +8110,18 @@ pub struct DeliverHello {
     /// learns the ID from the log.
     #[prost(string, tag = "10")]
     pub cluster_id: ::prost::alloc::string::String,
+    /// Bytes without a meaning, which fill a packet. Earlier releases send none.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// Messages in the order in which they were sent. At most 4 MiB encoded.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeliverBatch {
     #[prost(message, repeated, tag = "1")]
     pub messages: ::prost::alloc::vec::Vec<RaftMessage>,
+    /// As in `DeliverHello`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// One message of one group. Memberships change, so either side can be out of date. The receiver
 /// drops and counts the message if it hosts no such replica, or has another directory registered for
@@ -8202,9 +8232,13 @@ pub struct TraceNote {
     #[prost(fixed64, tag = "5")]
     pub span_id: u64,
 }
-/// The stream is accepted. Sent once.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeliverAck {}
+/// The first one accepts the stream. Later ones only carry padding.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeliverAck {
+    /// As in `DeliverHello`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub padding: ::prost::bytes::Bytes,
+}
 /// Which messages a stream carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -8262,7 +8296,11 @@ pub mod raft_transport_client {
         }
         /// There is one stream for each pair of nodes, direction and lane. The first frame is a
         /// `DeliverHello`, and all others are `DeliverBatch`. The receiver answers the hello with one
-        /// `DeliverAck` and sends nothing else, because Raft acknowledges its own messages.
+        /// `DeliverAck`. It acknowledges no messages, because Raft does that.
+        ///
+        /// A link can pass small packets and drop large ones. The hello therefore has padding, and so has
+        /// one batch of the control lane each second. Such a link then passes no Raft message at all. The
+        /// receiver answers some padded frames with a padded `DeliverAck`, which tests the way back.
         ///
         /// The stream ends with OK when the sender closes it, or with an error from the receiver:
         ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match
@@ -8304,7 +8342,11 @@ pub mod raft_transport_server {
     pub trait RaftTransport: Send + Sync + 'static {
         /// There is one stream for each pair of nodes, direction and lane. The first frame is a
         /// `DeliverHello`, and all others are `DeliverBatch`. The receiver answers the hello with one
-        /// `DeliverAck` and sends nothing else, because Raft acknowledges its own messages.
+        /// `DeliverAck`. It acknowledges no messages, because Raft does that.
+        ///
+        /// A link can pass small packets and drop large ones. The hello therefore has padding, and so has
+        /// one batch of the control lane each second. Such a link then passes no Raft message at all. The
+        /// receiver answers some padded frames with a padded `DeliverAck`, which tests the way back.
         ///
         /// The stream ends with OK when the sender closes it, or with an error from the receiver:
         ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match

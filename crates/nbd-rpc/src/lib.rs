@@ -20,6 +20,7 @@
 //! - [`cut`]: the messages between the leaders that take a group of snapshots.
 //! - [`latency`]: the histogram from which latency percentiles are estimated.
 //! - [`outage`]: which failed attempts to log. [`RecentWarnings`]: which refusals to log.
+//! - [`padding()`]: reveals links that drop large packets.
 //! - [`shard_count`]: checks that a process has the same number of shards as the nodes.
 //! - [`limits`]: size limits and timeouts.
 
@@ -42,6 +43,7 @@ pub mod latency;
 pub mod limits;
 pub mod not_begun;
 pub mod outage;
+mod padding;
 pub mod redirect;
 mod repeats;
 pub mod security;
@@ -64,6 +66,7 @@ pub use known_cluster::KnownCluster;
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
 pub use not_begun::{moved, moved_to, not_begun, origin_from_wire, why_not_begun};
 pub use outage::Outage;
+pub use padding::padding;
 pub use repeats::RecentWarnings;
 pub use security::{Callee, NodeConnection, OwnRole, Security};
 pub use shard_count::{ShardCountCheck, ShardCountMismatch};

@@ -21,6 +21,9 @@ use std::time::Duration;
 /// Bytes copied at once: large enough that bulk data costs little CPU on a small machine.
 const COPY_BYTES: usize = 256 * 1024;
 
+/// The longest piece that passes [`Fault::HoldLarge`].
+const PACKET_BYTES_MAX: usize = 1500;
+
 /// A fault in one direction between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Fault {
@@ -33,6 +36,9 @@ pub enum Fault {
     /// Traffic stops but connections stay open, like behind a firewall that drops packets. When the
     /// fault ends, the held data is delivered in order, as with TCP retransmission.
     Hold,
+    /// Like `Hold`, but a connection stops only at its first large piece of data, as behind a
+    /// switch port with too small an MTU.
+    HoldLarge,
     /// Each piece of data is delayed by at least this time.
     Delay(Duration),
 }
@@ -138,8 +144,11 @@ impl Direction {
     }
 
     /// Blocks for as long as the fault requires. Returns `false` if the connection must close.
-    fn pass(&self) -> bool {
-        let released = self.changed.wait_while(lock(&self.fault), |fault| *fault == Fault::Hold);
+    fn pass(&self, len: usize) -> bool {
+        let holds = |fault: &mut Fault| {
+            *fault == Fault::Hold || *fault == Fault::HoldLarge && len > PACKET_BYTES_MAX
+        };
+        let released = self.changed.wait_while(lock(&self.fault), holds);
         // This statement drops the lock, so that a delay blocks no other connection.
         let fault = *released.unwrap_or_else(PoisonError::into_inner);
         if let Fault::Delay(time) = fault {
@@ -271,7 +280,7 @@ fn copy(mut from: &TcpStream, mut to: &TcpStream, direction: &Direction) -> Opti
     let mut buffer = vec![0; COPY_BYTES];
     loop {
         let len = from.read(&mut buffer).ok()?;
-        if !direction.pass() {
+        if !direction.pass(len) {
             return None;
         }
         if len == 0 {

@@ -336,6 +336,7 @@ impl Session for SessionService {
             let what = "watchers of its shards";
             return Err(CallRefusal::TooMany { what, limit: WATCHERS_MAX }.into());
         };
+        let is_padded = !request.get_ref().padding.is_empty();
         let forwarded = match leader {
             Some(mut leader) => {
                 let reply = leader.watch(request.into_inner()).await;
@@ -348,6 +349,7 @@ impl Session for SessionService {
         let watcher = Watcher {
             group: shard.group.clone(),
             addresses: self.shared.addresses.clone(),
+            is_padded,
             stop: shard.stopping.child_token(),
         };
         shutdown.spawn(async move {

@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use nbd_consensus::MessageBytes;
 use nbd_rpc::deliver::put_prefix;
+use nbd_rpc::padding;
 use nbd_rpc::v1::deliver_frame::Frame;
-use nbd_rpc::v1::{DeliverFrame, DeliverHello, RaftMessage, TraceNotes};
+use nbd_rpc::v1::{DeliverBatch, DeliverFrame, DeliverHello, RaftMessage, TraceNotes};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 
@@ -32,7 +33,16 @@ pub(super) struct FrameEncoder {
 
 impl FrameEncoder {
     pub(super) fn put_hello(&mut self, hello: DeliverHello) {
-        let frame = DeliverFrame { frame: Some(Frame::Hello(hello)) };
+        self.put_frame(Frame::Hello(hello));
+    }
+
+    /// Appends a batch that has only padding.
+    pub(super) fn put_padding(&mut self) {
+        self.put_frame(Frame::Batch(DeliverBatch { messages: Vec::new(), padding: padding() }));
+    }
+
+    fn put_frame(&mut self, frame: Frame) {
+        let frame = DeliverFrame { frame: Some(frame) };
         put_prefix(frame.encoded_len(), &mut self.buffer);
         frame.encode_raw(&mut self.buffer);
     }
@@ -117,7 +127,7 @@ mod tests {
     use bytes::Buf as _;
     use nbd_model::checksum::crc32c;
     use nbd_model::{ReplicaId, ShardId};
-    use nbd_rpc::v1::{DeliverBatch, SpaceReport, TraceNote};
+    use nbd_rpc::v1::{SpaceReport, TraceNote};
 
     use super::*;
 
@@ -149,7 +159,7 @@ mod tests {
             traces: TraceNotes { notes: notes.clone() }.encode_to_vec().into(),
             space,
         };
-        let batch = DeliverBatch { messages: contents.map(expected).into() };
+        let batch = DeliverBatch { messages: contents.map(expected).into(), ..<_>::default() };
         assert!(DeliverFrame::decode(stream).unwrap().frame == Some(Frame::Batch(batch)));
     }
 }

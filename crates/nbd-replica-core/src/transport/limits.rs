@@ -62,6 +62,14 @@ pub const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// of entries. The control lane detects a dead peer and then closes the bulk lane too.
 pub const BULK_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Interval between the paddings of a control lane. A leader whose link drops large packets is
+/// replaced after this time and an election.
+pub const PADDING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The receiver answers one of this many paddings with its own. Both nodes then notice a fault in
+/// one direction, also if the other node cannot report it.
+pub const PADDINGS_PER_ANSWER: u64 = 5;
+
 /// Timeout for flushing queued messages at shutdown.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 

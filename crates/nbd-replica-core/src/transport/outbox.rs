@@ -70,6 +70,8 @@ struct Inner {
     /// Replicas already reported as unreachable. Cleared when sending leaves the queue at most half
     /// full.
     reported: HashSet<ShardMember>,
+    /// See [`Outbox::request_padding`].
+    wants_padding: bool,
     waker: Option<Waker>,
 }
 
@@ -99,6 +101,7 @@ impl Outbox {
             messages: Turns::default(),
             bytes: 0,
             reported: HashSet::new(),
+            wants_padding: false,
             waker: None,
         };
         Self { messages_max, bytes_max, metrics, inner: Mutex::new(inner) }
@@ -138,6 +141,16 @@ impl Outbox {
     /// Stops accepting messages. The stream ends once the queue is drained.
     pub(super) fn finish(&self) {
         self.change(State::Finishing);
+    }
+
+    /// Makes the next batch an empty one, in whose place the connection sends padding.
+    pub(super) fn request_padding(&self) {
+        let waker = {
+            let mut inner = self.inner.lock();
+            inner.wants_padding = true;
+            inner.waker.take()
+        };
+        wake(waker);
     }
 
     fn change(&self, state: State) {
@@ -188,6 +201,10 @@ impl Outbox {
             match inner.state {
                 State::Closed => return Poll::Ready(None),
                 State::Finishing if inner.messages.is_empty() => return Poll::Ready(None),
+                State::Established if inner.wants_padding => {
+                    inner.wants_padding = false;
+                    return Poll::Ready(Some(Vec::new()));
+                }
                 State::Established | State::Finishing if !inner.messages.is_empty() => {}
                 _ => {
                     inner.waker = Some(cx.waker().clone());

@@ -3,29 +3,37 @@
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_model::NodeName;
 use nbd_rpc::identity::{PROTOCOL_VERSION, directory_to_bytes};
+use nbd_rpc::limits::KEEPALIVE_TIMEOUT;
 use nbd_rpc::v1::{BrokenLink, DeliverAck, DeliverHello};
-use nbd_rpc::{Outage, deliver, is_refusal, reason};
+use nbd_rpc::{Outage, deliver, is_refusal, padding, reason};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 use tracing::{debug, info, warn};
 
 use super::frames::FrameEncoder;
 use super::limits::{
-    ACCEPT_TIMEOUT, BULK_KEEPALIVE_TIMEOUT, FLUSH_TIMEOUT, REASON_BYTES_MAX, RECONNECT_WAIT_MAX,
-    RECONNECT_WAIT_MIN,
+    ACCEPT_TIMEOUT, BULK_KEEPALIVE_TIMEOUT, FLUSH_TIMEOUT, PADDING_INTERVAL, REASON_BYTES_MAX,
+    RECONNECT_WAIT_MAX, RECONNECT_WAIT_MIN,
 };
 use super::metrics::PeerMetrics;
 use super::outbox::Outbox;
 use super::{Lane, Shared};
 use crate::disk::write_times::millis;
+
+const STALLED: &str =
+    "the connection opens and stalls: the peer starts or is frozen, or the link's MTU is too small";
+
+const LARGE_PACKETS_LOST: &str = "small packets arrive, but large ones are lost";
 
 /// Another node at one address.
 pub(super) struct Peer {
@@ -39,7 +47,7 @@ pub(super) struct Peer {
     /// Notifies the bulk lane that the control lane lost its connection.
     control_lost: Notify,
     /// For each lane that is down: since when, and the latest reason.
-    down: Mutex<[Option<(Instant, String)>; Lane::ALL.len()]>,
+    down: Mutex<[Option<(Instant, DownReason)>; Lane::ALL.len()]>,
     stop: CancellationToken,
 }
 
@@ -72,12 +80,14 @@ impl Peer {
     /// Describes the lane that has been down for the longest time, if any is down.
     pub(super) fn broken_link(&self) -> Option<BrokenLink> {
         let down = self.down.lock();
-        let (since, reason) = down.iter().flatten().min_by_key(|(since, _)| *since)?;
+        let (since, down) = down.iter().flatten().min_by_key(|(since, _)| *since)?;
+        let reason = down.failure()?;
         Some(BrokenLink {
             peer: self.name.to_string(),
             address: self.address.clone(),
             down_ms: millis(since.elapsed()),
             reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
+            drops_large_packets: *down == DownReason::LargePacketsLost,
         })
     }
 
@@ -111,9 +121,14 @@ pub(super) struct LaneTask {
 }
 
 /// Why a lane is not connected.
+#[derive(Clone, PartialEq, Eq)]
 enum DownReason {
     /// The connection attempt failed.
     Unreachable(String),
+    /// The connection opened, but the peer did not answer the hello.
+    Stalled,
+    /// Like `Stalled`, but the peer has just answered a small call.
+    LargePacketsLost,
     /// The peer refused this node.
     Refused(String),
     /// An accepted stream broke.
@@ -122,6 +137,18 @@ enum DownReason {
     ControlLaneLost,
     /// The transport is stopping, or the peer is no longer needed.
     Stopped,
+}
+
+impl DownReason {
+    /// What the operator is told. `None` if this lane has not failed.
+    fn failure(&self) -> Option<&str> {
+        match self {
+            Self::Unreachable(why) | Self::Refused(why) | Self::Lost(why) => Some(why),
+            Self::Stalled => Some(STALLED),
+            Self::LargePacketsLost => Some(LARGE_PACKETS_LOST),
+            Self::ControlLaneLost | Self::Stopped => None,
+        }
+    }
 }
 
 impl LaneTask {
@@ -136,17 +163,25 @@ impl LaneTask {
         loop {
             let down = self.connection().await;
             self.report_down(&down);
-            if let DownReason::Refused(why) | DownReason::Unreachable(why) | DownReason::Lost(why) =
-                &down
-            {
+            if down.failure().is_some() {
                 let lane = &mut self.peer.down.lock()[self.lane.index()];
                 let since = lane.as_ref().map_or_else(Instant::now, |(since, _)| *since);
-                *lane = Some((since, why.clone()));
+                *lane = Some((since, down.clone()));
             }
             match down {
                 DownReason::Stopped => return,
                 DownReason::Refused(why) => self.log_failure(&mut outage, &why, true),
                 DownReason::Unreachable(why) => self.log_failure(&mut outage, &why, false),
+                DownReason::Stalled => self.log_failure(&mut outage, STALLED, false),
+                DownReason::LargePacketsLost => {
+                    if outage.is_news(LARGE_PACKETS_LOST, true) {
+                        warn!(
+                            peer = %self.peer.name, lane = self.lane.name(),
+                            "the link to a peer drops large packets: check the MTU of both \
+                             machines, and of the switches and tunnels between them"
+                        );
+                    }
+                }
                 DownReason::Lost(why) => {
                     let (peer, lane) = (&self.peer.name, self.lane.name());
                     info!(%peer, lane, %why, "peer connection lost");
@@ -192,14 +227,34 @@ impl LaneTask {
     }
 
     async fn connect_to(&self, address: &str) -> Result<Streaming<DeliverAck>, DownReason> {
-        let stream = tokio::time::timeout(ACCEPT_TIMEOUT, self.open_stream(address)).await;
+        let (epoch, deadline) = (self.outbox().open(), Instant::now() + ACCEPT_TIMEOUT);
         let timed_out =
             |_| DownReason::Unreachable("the peer did not accept the stream in time".to_owned());
-        stream.map_err(timed_out)?
+        let channel =
+            timeout_at(deadline, self.open_channel(address)).await.map_err(timed_out)??;
+        let (opened, mut stall) = (Instant::now(), DownReason::Stalled);
+        if self.has_stalled()
+            && timeout_at(deadline, answers_small_call(&channel)).await == Ok(true)
+        {
+            stall = DownReason::LargePacketsLost;
+        }
+        match timeout_at(deadline, self.open_stream(channel, epoch)).await {
+            // An unanswered ping has closed the connection.
+            Ok(Err(DownReason::Unreachable(_))) if opened.elapsed() >= KEEPALIVE_TIMEOUT => {
+                Err(stall)
+            }
+            Ok(result) => result,
+            Err(_) => Err(stall),
+        }
     }
 
-    async fn open_stream(&self, address: &str) -> Result<Streaming<DeliverAck>, DownReason> {
-        let epoch = self.outbox().open();
+    /// Whether the previous attempt has stalled.
+    fn has_stalled(&self) -> bool {
+        let down = &self.peer.down.lock()[self.lane.index()];
+        matches!(down, Some((_, DownReason::Stalled | DownReason::LargePacketsLost)))
+    }
+
+    async fn open_channel(&self, address: &str) -> Result<Channel, DownReason> {
         let unreachable =
             |error: &(dyn std::error::Error + 'static)| DownReason::Unreachable(reason(error));
         let endpoint = nbd_rpc::channel(address).map_err(|e| unreachable(&e))?.inline();
@@ -208,12 +263,19 @@ impl LaneTask {
         if self.lane == Lane::Bulk {
             endpoint = endpoint.keep_alive_timeout(BULK_KEEPALIVE_TIMEOUT);
         }
-        let channel = endpoint.connect().await.map_err(|error| unreachable(&error))?;
+        endpoint.connect().await.map_err(|error| unreachable(&error))
+    }
+
+    async fn open_stream(
+        &self,
+        channel: Channel,
+        epoch: u64,
+    ) -> Result<Streaming<DeliverAck>, DownReason> {
         let down = |status: Status| {
             if is_refusal(&status) {
                 return DownReason::Refused(reason(&status));
             }
-            unreachable(&status)
+            DownReason::Unreachable(reason(&status))
         };
         let mut encoder = FrameEncoder::default();
         encoder.put_hello(self.hello());
@@ -221,7 +283,7 @@ impl LaneTask {
             OutgoingFrames { peer: Arc::clone(&self.peer), lane: self.lane, epoch, encoder };
         let mut acks = deliver::call(channel, Box::pin(frames)).await.map_err(down)?;
         match acks.message().await.map_err(down)? {
-            Some(DeliverAck {}) => Ok(acks),
+            Some(_) => Ok(acks),
             None => Err(DownReason::Unreachable("the peer ended the stream".to_owned())),
         }
     }
@@ -239,6 +301,7 @@ impl LaneTask {
             lane: self.lane.to_wire().into(),
             addresses: Some(identity.addresses.clone()),
             level_max: identity.level_max.get(),
+            padding: padding(),
         }
     }
 
@@ -246,6 +309,8 @@ impl LaneTask {
     async fn watch(&self, mut acks: Streaming<DeliverAck>) -> DownReason {
         let mut control_lost = pin!(self.peer.control_lost.notified());
         let mut stop = pin!(self.peer.stop.cancelled());
+        let mut paddings = interval_at(Instant::now() + PADDING_INTERVAL, PADDING_INTERVAL);
+        paddings.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased;
@@ -254,7 +319,7 @@ impl LaneTask {
                     return DownReason::Stopped;
                 }
                 ack = acks.message() => match ack {
-                    Ok(Some(DeliverAck {})) => {}
+                    Ok(Some(_)) => {}
                     Ok(None) => return DownReason::Lost("the peer ended the stream".to_owned()),
                     Err(status) if is_refusal(&status) => {
                         return DownReason::Refused(reason(&status));
@@ -264,6 +329,9 @@ impl LaneTask {
                 () = &mut control_lost, if self.lane == Lane::Bulk => {
                     return DownReason::ControlLaneLost;
                 }
+                _ = paddings.tick(), if self.lane == Lane::Control => {
+                    self.outbox().request_padding();
+                }
             }
         }
     }
@@ -271,7 +339,7 @@ impl LaneTask {
     /// Sends the queued messages and waits until the peer confirms the end of the stream.
     async fn flush(&self, mut acks: Streaming<DeliverAck>) {
         self.outbox().finish();
-        let ended = async { while let Ok(Some(DeliverAck {})) = acks.message().await {} };
+        let ended = async { while let Ok(Some(_)) = acks.message().await {} };
         if tokio::time::timeout(FLUSH_TIMEOUT, ended).await.is_err() {
             debug!(peer = %self.peer.name, lane = self.lane.name(), "peer flush timed out");
         }
@@ -291,7 +359,11 @@ impl LaneTask {
                 }
                 self.shared.book.read().members(&self.peer.name)
             }
-            DownReason::Unreachable(_) | DownReason::Refused(_) | DownReason::Stopped => Vec::new(),
+            DownReason::Unreachable(_)
+            | DownReason::Stalled
+            | DownReason::LargePacketsLost
+            | DownReason::Refused(_)
+            | DownReason::Stopped => Vec::new(),
         };
         let unreachable = self.outbox().close(&lost);
         if matches!(down, DownReason::Stopped) {
@@ -321,6 +393,12 @@ impl LaneTask {
     }
 }
 
+/// Whether the peer refuses a stream without a hello. Every release does, and logs nothing.
+async fn answers_small_call(channel: &Channel) -> bool {
+    let reply = deliver::call(channel.clone(), Box::pin(tokio_stream::empty())).await;
+    reply.is_err_and(|status| is_refusal(&status))
+}
+
 /// Shortens `wait` by up to half at random, so that nodes do not retry in lockstep.
 fn with_jitter(wait: Duration) -> Duration {
     wait.mul_f64(rand::random_range(0.5..=1.0))
@@ -345,6 +423,7 @@ impl Stream for OutgoingFrames {
                 return Poll::Ready(Some(piece));
             }
             match ready!(this.peer.outbox(this.lane).poll_batch(this.epoch, cx)) {
+                Some(messages) if messages.is_empty() => this.encoder.put_padding(),
                 Some(messages) => this.encoder.put_batch(messages),
                 None => return Poll::Ready(None),
             }

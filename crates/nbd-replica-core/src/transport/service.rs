@@ -1,9 +1,8 @@
 //! The receiving side: validates each caller, then delivers its messages to the groups.
 
 use std::collections::HashMap;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::{Arc, Once};
-use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -18,16 +17,18 @@ use nbd_rpc::v1::raft_transport_server::RaftTransport;
 use nbd_rpc::v1::{
     DeliverAck, DeliverFrame, DeliverHello, NodeAddresses, RaftMessage, TraceNote, TraceNotes,
 };
-use nbd_rpc::{CallRefusal, Credentials, RecentWarnings, reason};
+use nbd_rpc::{CallRefusal, Credentials, RecentWarnings, padding, reason};
 use prost::Message as _;
-use tokio::sync::oneshot;
-use tokio_stream::Stream;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{debug, info, warn};
 
 use super::address_book::AddressMismatch;
-use super::limits::{COPY_BYTES_MAX, HELLO_TIMEOUT, INCOMING_STREAMS_MAX, TRACES_BYTES_MAX};
+use super::limits::{
+    COPY_BYTES_MAX, HELLO_TIMEOUT, INCOMING_STREAMS_MAX, PADDINGS_PER_ANSWER, TRACES_BYTES_MAX,
+};
 use super::{Lane, Shared};
 
 /// Serves `RaftTransport`.
@@ -190,42 +191,25 @@ impl RaftTransport for TransportService {
                 warn!(peer = %hello.from_node, why = %refusal, "incoming peer stream refused");
             }
         })?;
-        let (end, ended) = oneshot::channel();
+        let (acks, replies) = mpsc::channel(2);
+        let last_reply = acks.clone().try_reserve_owned().expect("a new channel has room");
+        // Earlier releases send no padding, and get none.
+        let padding = if hello.padding.is_empty() { Bytes::new() } else { padding() };
+        acks.try_send(Ok(DeliverAck { padding })).expect("a new channel has room");
         let receiver = StreamReceiver {
             shared: Arc::clone(&self.shared),
             caller,
             number,
             warned: Once::new(),
+            acks,
         };
         let tasks = &self.shared.tasks;
         tasks.spawn(async move {
             if let Some(status) = receiver.run(frames, superseded).await {
-                // The caller may be gone; then nobody needs the status.
-                let _ = end.send(status);
+                last_reply.send(Err(status));
             }
         });
-        Ok(Response::new(Box::pin(Acks { accepted: false, ended })))
-    }
-}
-
-/// The response stream: one acknowledgement that accepts the caller, then the final status.
-#[derive(Debug)]
-struct Acks {
-    accepted: bool,
-    ended: oneshot::Receiver<Status>,
-}
-
-impl Stream for Acks {
-    type Item = Result<DeliverAck, Status>;
-
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = self.get_mut();
-        if !this.accepted {
-            this.accepted = true;
-            return Poll::Ready(Some(Ok(DeliverAck {})));
-        }
-        // A dropped sender means that the stream ended without an error.
-        Pin::new(&mut this.ended).poll(cx).map(|status| status.ok().map(Err))
+        Ok(Response::new(Box::pin(ReceiverStream::new(replies))))
     }
 }
 
@@ -236,6 +220,7 @@ struct StreamReceiver {
     number: u64,
     /// A caller that is too old is logged once for each stream.
     warned: Once,
+    acks: mpsc::Sender<Result<DeliverAck, Status>>,
 }
 
 impl StreamReceiver {
@@ -271,6 +256,7 @@ impl StreamReceiver {
     ) -> StreamEnd {
         let mut superseded = pin!(superseded.cancelled());
         let mut stop = pin!(self.shared.stop.cancelled());
+        let mut paddings = 0;
         loop {
             let frame = tokio::select! {
                 biased;
@@ -278,8 +264,8 @@ impl StreamReceiver {
                 () = &mut stop => return StreamEnd::Stopping,
                 frame = frames.message() => frame,
             };
-            let messages = match frame.map(|frame| frame.map(|frame| frame.frame)) {
-                Ok(Some(Some(Frame::Batch(batch)))) => batch.messages,
+            let batch = match frame.map(|frame| frame.map(|frame| frame.frame)) {
+                Ok(Some(Some(Frame::Batch(batch)))) => batch,
                 Ok(Some(_)) => {
                     return StreamEnd::Refused(CallRefusal::Malformed(
                         "only batches follow the hello",
@@ -288,7 +274,14 @@ impl StreamReceiver {
                 Ok(None) => return StreamEnd::Finished,
                 Err(status) => return StreamEnd::Broken(status),
             };
-            for message in messages {
+            if !batch.padding.is_empty() {
+                paddings += 1;
+                if paddings % PADDINGS_PER_ANSWER == 0 {
+                    // If the queue is full, the previous padding still waits.
+                    let _ = self.acks.try_send(Ok(DeliverAck { padding: padding() }));
+                }
+            }
+            for message in batch.messages {
                 if let Err(refusal) = self.message(message) {
                     return StreamEnd::Refused(refusal);
                 }

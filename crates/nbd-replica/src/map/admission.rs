@@ -22,8 +22,8 @@ pub(super) enum Refusal {
     )]
     AddressInUse(NodeName, String),
     #[error(
-        "the leader of shard 0 cannot reach the node at {0} ({1}): check the firewall, or give \
-         --advertise an address that all nodes reach"
+        "the leader of shard 0 cannot reach the node at {0} ({1}): check the firewall and the \
+         MTU, or give --advertise an address that all nodes reach"
     )]
     Unreachable(String, String),
     #[error("other machines cannot reach {0}: give --advertise an address that all nodes reach")]

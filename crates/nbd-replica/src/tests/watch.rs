@@ -121,7 +121,7 @@ async fn watch(
     shard: u32,
 ) -> Result<Streaming<v1::ShardView>, Status> {
     let target = Some(v1::ShardTarget { cluster: cluster.to_owned(), shard, ..Default::default() });
-    Ok(client.watch(v1::WatchRequest { target }).await?.into_inner())
+    Ok(client.watch(v1::WatchRequest { target, ..<_>::default() }).await?.into_inner())
 }
 
 async fn next(views: &mut Streaming<v1::ShardView>) -> v1::ShardView {
@@ -193,7 +193,7 @@ async fn watchers_of_other_clusters_and_shards_are_refused() {
     assert_eq!(code(fixture.watch("other", 0).await), Code::FailedPrecondition);
     assert_eq!(code(fixture.watch("other", 7).await), Code::FailedPrecondition);
     assert_eq!(code(fixture.watch("demo", 7).await), Code::NotFound);
-    let nameless = fixture.client.clone().watch(v1::WatchRequest { target: None }).await;
+    let nameless = fixture.client.clone().watch(v1::WatchRequest::default()).await;
     assert_eq!(nameless.unwrap_err().code(), Code::InvalidArgument);
     fixture.stop().await;
 }
@@ -205,7 +205,7 @@ async fn watchers_are_limited_and_release_their_permits() {
     let service = SessionService::new(cluster_name(), shards, None, 1);
     let target =
         Some(v1::ShardTarget { cluster: "demo".to_owned(), shard: 0, ..Default::default() });
-    let request = || Request::new(v1::WatchRequest { target: target.clone() });
+    let request = || Request::new(v1::WatchRequest { target: target.clone(), ..<_>::default() });
     let first = service.watch(request()).await.unwrap();
     let second = service.watch(request()).await;
     assert_eq!(second.map(|_| ()).unwrap_err().code(), Code::ResourceExhausted);

@@ -92,7 +92,8 @@ impl Shared {
         let (tcp, check) = dialed.map_err(Failure::Unreachable)?;
         self.check_own_certificate().map_err(Failure::Tls)?;
         let late = |_| {
-            let reason = PlainReason::new("timeout", "the TLS handshake timed out");
+            let text = "the TLS handshake timed out; if the node runs, check the MTU of the link";
+            let reason = PlainReason::new("timeout", text);
             Err(PlainReason { is_refusal: false, ..reason })
         };
         let stream = timeout(HANDSHAKE_TIMEOUT, self.handshake(tcp, callee, protocol)).await;

@@ -83,7 +83,7 @@ impl RaftTransport for Echo {
         &self,
         request: Request<Streaming<v1::DeliverFrame>>,
     ) -> Result<Response<Replies<v1::DeliverAck>>, Status> {
-        let acks = request.into_inner().map(|frame| frame.map(|_| v1::DeliverAck {}));
+        let acks = request.into_inner().map(|frame| frame.map(|_| v1::DeliverAck::default()));
         Ok(Response::new(Box::pin(acks)))
     }
 }

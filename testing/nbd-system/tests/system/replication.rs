@@ -16,6 +16,7 @@
 //! - [`reused_space`]: a resync lacks space for both the old and the new data.
 //! - [`sessions`]: orphaned sessions are closed.
 //! - [`shared_disk`]: other nodes or programs use the disk.
+//! - [`sick_parts`]: disks are slow, or a link drops large packets.
 
 mod backlog;
 pub(crate) mod catch_up;
@@ -35,6 +36,7 @@ pub(crate) mod repair;
 mod reused_space;
 mod sessions;
 mod shared_disk;
+mod sick_parts;
 
 use nbd_testkit::load::{Load, LoadOptions};
 use nbd_testkit::{Cluster, ClusterBuilder, NbdClient, Target, seed};

@@ -63,7 +63,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
             }
             Err(reason) => {
                 let advice = match overview.nodes.get(machine).map(|node| node.answer.is_ok()) {
-                    Some(true) => "start it, or check its log and the firewall".to_owned(),
+                    Some(true) => "start it, or check its log, the firewall and the MTU".to_owned(),
                     // Health already names a machine that is down.
                     Some(false) => continue,
                     // The access record follows a removal a moment later.

@@ -1,10 +1,15 @@
-//! Finds broken links between two running nodes.
+//! Finds broken links between two running nodes, and between a load balancer and the nodes.
 
 use nbd_api::HealthWarning;
 use nbd_rpc::v1;
 
 use super::{Overview, warning};
 use crate::limits::{LINK_DOWN_MS_MIN, PEER_UPTIME_MS_MIN};
+
+const CHECK_NETWORK: &str = "check the network, the firewalls and the MTU between the two machines";
+
+const CHECK_MTU: &str = "give both machines, and all switch ports and tunnels between them, the \
+                         same MTU; `ping -M do -s SIZE` finds the largest packet that passes";
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     let mut warnings = Vec::new();
@@ -13,24 +18,43 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         warnings.extend(links.filter_map(|link| judge(overview, node, link)));
     }
     warnings.sort_by(|a, b| (&a.node, &a.peer).cmp(&(&b.node, &b.peer)));
+    warnings.extend(overview.running_balancers().iter().filter_map(judge_balancer));
     warnings
+}
+
+fn judge_balancer(balancer: &v1::KnownBalancer) -> Option<HealthWarning> {
+    let v1::BalancerLinks { follows_no_node, detoured_node } = balancer.links.as_ref()?;
+    let who = format!("the load balancer {}", balancer.name);
+    if *follows_no_node {
+        let message = format!("{who} reports to the nodes, but learns no leader from them");
+        let advice = "check its log, and the MTU of its machine and its switch port".to_owned();
+        return Some(warning("link_down", None, message, advice));
+    }
+    (!detoured_node.is_empty()).then(|| {
+        let message = format!("{who} reaches {detoured_node} only through another node");
+        let warning = warning("link_down", None, message, CHECK_NETWORK.to_owned());
+        HealthWarning { peer: Some(detoured_node.clone()), ..warning }
+    })
 }
 
 /// A peer that is down or has just started explains a missing connection, so the link is not named.
 fn judge(overview: &Overview, node: &str, link: &v1::BrokenLink) -> Option<HealthWarning> {
-    let v1::BrokenLink { peer, address, down_ms, reason } = link;
+    let v1::BrokenLink { peer, address, down_ms, reason, drops_large_packets } = link;
     let target = overview.nodes.get(peer)?;
-    let uptime_ms = target.answer.as_ref().ok()?.facts.as_ref()?.uptime_ms;
-    if *down_ms < LINK_DOWN_MS_MIN || uptime_ms < PEER_UPTIME_MS_MIN {
+    let facts = target.answer.as_ref().ok().and_then(|reply| reply.facts.as_ref());
+    // The link that drops large packets may drop the peer's answer to the control API too.
+    let runs = *drops_large_packets || facts.is_some_and(|it| it.uptime_ms >= PEER_UPTIME_MS_MIN);
+    if *down_ms < LINK_DOWN_MS_MIN || !runs {
         return None;
     }
-    let network = "check the network and the firewalls between the two machines";
-    let advice = if *address == target.grpc || overview.followed_map().is_some() {
-        network.to_owned()
+    let advice = if *drops_large_packets {
+        CHECK_MTU.to_owned()
+    } else if *address == target.grpc || overview.followed_map().is_some() {
+        CHECK_NETWORK.to_owned()
     } else {
         format!(
             "the control API reaches {peer} at {}: correct the address in the cluster file of \
-             {node}, or {network}",
+             {node}, or {CHECK_NETWORK}",
             target.grpc
         )
     };
@@ -46,7 +70,8 @@ mod tests {
 
     fn misses_n2(address: &str, down_ms: u64) -> Option<v1::NodeFacts> {
         let (peer, address, reason) = ("n2".into(), address.into(), "refused".into());
-        let broken_links = vec![v1::BrokenLink { peer, address, down_ms, reason }];
+        let broken_links =
+            vec![v1::BrokenLink { peer, address, down_ms, reason, drops_large_packets: false }];
         Some(v1::NodeFacts { broken_links, ..<_>::default() })
     }
 
@@ -62,6 +87,16 @@ mod tests {
         let wrong = overview([misses_n2("10.0.0.9:7400", 3000), up_for(5000)]).warnings().remove(0);
         assert_eq!((wrong.node.as_deref(), wrong.peer.as_deref()), (Some("n1"), Some("n2")));
         assert!(wrong.advice.starts_with("the control API reaches n2 at 10.0.0.2:7400: correct"));
+    }
+
+    #[test]
+    fn a_link_that_drops_large_packets_is_named_although_its_peer_is_silent() {
+        let mut facts = misses_n2("10.0.0.2:7400", 3000);
+        facts.as_mut().unwrap().broken_links[0].drops_large_packets = true;
+        let mut overview = overview([facts, None]);
+        overview.nodes.get_mut("n2").unwrap().answer = Err("no answer".to_owned());
+        let warning = overview.warnings().remove(0);
+        assert_eq!((warning.peer.as_deref(), warning.advice.as_str()), (Some("n2"), CHECK_MTU));
     }
 
     #[test]

@@ -11,9 +11,10 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use nbd_front::Route;
 use nbd_model::{Membership, ReplicaInfo};
-use nbd_rpc::v1;
+use nbd_rpc::{padding, v1};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -41,6 +42,8 @@ pub(super) struct Watcher {
     pub(super) group: GroupHandle,
     /// Resolves node addresses. With `None`, the registered addresses are used.
     pub(super) addresses: Option<Addresses>,
+    /// The request had padding, so the first view gets some.
+    pub(super) is_padded: bool,
     /// Cancelled when the node stops.
     pub(super) stop: CancellationToken,
 }
@@ -85,8 +88,9 @@ impl Watcher {
             let Ok(permit) = views.reserve().await else { return };
             let now = self.view(&route.borrow_and_update());
             if last_sent.as_ref() != Some(&now) {
-                last_sent = Some(now.clone());
-                permit.send(Ok(now));
+                let is_first = last_sent.replace(now.clone()).is_none();
+                let padding = if is_first && self.is_padded { padding() } else { Bytes::new() };
+                permit.send(Ok(v1::ShardView { padding, ..now }));
             } else {
                 drop(permit);
             }
@@ -122,6 +126,7 @@ impl Watcher {
             members: members(&reader.membership(), &replicas),
             excludes_at_names: reader.excludes_at_names(),
             machine: nbd_service::machine::id(),
+            padding: Bytes::new(),
         }
     }
 }

@@ -17,6 +17,8 @@ pub(super) enum Mode {
     Slow(u32),
     /// Keeps connections open but forwards nothing.
     Frozen,
+    /// Stops a connection for good at its first large piece of data, like too small an MTU.
+    SmallPackets,
     /// Closes every connection, and refuses new ones.
     Dead,
 }
@@ -83,6 +85,9 @@ async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut mode: watch::
     loop {
         let Ok(read @ 1..) = from.read(&mut buffer).await else { return };
         let now = *mode.wait_for(|mode| *mode != Mode::Frozen).await.unwrap();
+        if now == Mode::SmallPackets && read > 1500 {
+            return std::future::pending().await;
+        }
         if let Mode::Slow(bytes) = now {
             tokio::time::sleep(Duration::from_secs(1).mul_f64(read as f64 / f64::from(bytes)))
                 .await;

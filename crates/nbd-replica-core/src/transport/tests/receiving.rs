@@ -27,6 +27,7 @@ pub(super) fn hello() -> DeliverHello {
         lane: DeliverLane::Control.into(),
         addresses: None,
         level_max: FormatLevel::LATEST.get(),
+        padding: Bytes::new(),
     }
 }
 
@@ -73,12 +74,15 @@ impl Call {
         let (frames, script) = mpsc::channel(100);
         frames.send(first).await.unwrap();
         let mut acks = client.deliver(Script(script)).await?.into_inner();
-        assert_eq!(acks.message().await?, Some(DeliverAck {}));
+        assert_eq!(acks.message().await?, Some(DeliverAck::default()));
         Ok(Self { frames, acks })
     }
 
     pub(super) async fn send(&self, messages: Vec<RaftMessage>) {
-        self.frames.send(frame(Frame::Batch(DeliverBatch { messages }))).await.unwrap();
+        self.frames
+            .send(frame(Frame::Batch(DeliverBatch { messages, ..<_>::default() })))
+            .await
+            .unwrap();
     }
 
     pub(super) async fn end(mut self) -> Status {
@@ -118,7 +122,7 @@ async fn an_invalid_hello_is_refused() {
         assert_eq!(status.code(), code, "{what}: {status}");
         assert!(status.message().contains(text), "{what}: {}", status.message());
     }
-    let batch = Frame::Batch(DeliverBatch { messages: vec![message("x")] });
+    let batch = Frame::Batch(DeliverBatch { messages: vec![message("x")], ..<_>::default() });
     let Err(status) = Call::begin(&one, frame(batch)).await else {
         panic!("a stream without a hello was accepted");
     };

@@ -6,7 +6,9 @@ use crate::transport::limits::{BULK_BYTES_MAX, CONTROL_MESSAGES_MAX, RECONNECT_W
 
 /// Node 1 reaches node 2 through a proxy; both lanes are up. Node 2 does not connect to node 1.
 async fn pair_with_proxy() -> (Node, Node, Proxy) {
-    let (one, mut two) = (Node::start(1).await, Node::start(2).await);
+    // An announced address would lead around the proxy.
+    let silent = |transport: Transport| transport.with_addresses(NodeAddresses::default());
+    let (one, mut two) = (Node::start_with(1, silent).await, Node::start(2).await);
     let proxy = Proxy::to(two.address).await;
     one.set_peers([(2, proxy.address)]);
     // Use a closed port, because these tests cover only one direction.
@@ -113,6 +115,33 @@ async fn a_frozen_peer_fills_the_queue_and_times_out() {
             return;
         }
     }
+}
+
+// Bug: heartbeats passed a link that dropped all data, so its leader stayed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_that_drops_large_packets_passes_no_message_and_is_told_from_a_frozen_peer() {
+    let (mut one, mut two, proxy) = pair_with_proxy().await;
+    async fn await_diagnosis(node: &Node, drops_large_packets: bool) {
+        let deadline = Instant::now() + 2 * TIMEOUT;
+        while node
+            .handle
+            .broken_links()
+            .iter()
+            .all(|it| it.drops_large_packets != drops_large_packets)
+        {
+            assert!(Instant::now() < deadline, "{:?}", node.handle.broken_links());
+            node.send(2, Lane::Control, "heartbeat");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    proxy.set(Mode::SmallPackets);
+    assert_eq!(one.event().await, Event::Lost(node_name(2)), "an idle lane notices it too");
+    await_diagnosis(&one, true).await;
+    while let Ok(event) = two.events.try_recv() {
+        assert_eq!(event, Event::Lost(node_name(1)));
+    }
+    proxy.set(Mode::Frozen);
+    await_diagnosis(&one, false).await;
 }
 
 // Goal: both sides detect a broken connection immediately, even when idle. Later messages are
