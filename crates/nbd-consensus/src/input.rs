@@ -76,6 +76,9 @@ pub enum Input {
     /// The exact bytes of a peer's [`OutMessage`](crate::OutMessage). The caller has received the
     /// whole message and verified its checksum.
     Message(Bytes),
+    /// Like `Message`, while the caller can queue no further append. The group only answers the
+    /// heartbeats of its leader, which would otherwise step down if it needs this replica.
+    MessageWhileBusy(Bytes),
     /// Appends these proposals to the log, in order.
     Propose(Vec<Proposal>),
     /// This append and all earlier ones are durable. Numbers must increase, but may skip appends.

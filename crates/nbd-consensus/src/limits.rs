@@ -69,6 +69,14 @@ pub const FOLLOWER_STALL_TICKS: u64 = 200;
 /// expires earlier, and other replicas can elect a new leader anyway.
 pub const STEP_DOWN_ELECTIONS: u64 = 2;
 
+/// A replica starts no campaign while this many appends wait for its disk. Its requests would wait
+/// behind them, and could fill the caller's queue, so that it drops the votes.
+pub const CAMPAIGN_APPENDS_MAX: usize = 16;
+
+/// The longest wait for the votes of others, in multiples of the replica's own sync. Those who are
+/// this much faster than a voter soon elect a leader without it.
+pub const VOTE_WAIT_SYNCS_MAX: u64 = 4;
+
 /// Election timeouts without a commit after which a leader verifies its uncommitted entries.
 pub const DAMAGE_CHECK_ELECTIONS: u64 = 3;
 

@@ -8,8 +8,8 @@ pub const APPENDS_IN_FLIGHT_MAX: usize = 2;
 
 /// Maximum log writes that any replica has in flight: twice the raft-rs window for one follower.
 ///
-/// At this limit the replica drops peer messages and ignores ticks. The leader then resends at the
-/// pace of responses, and a replica with a hung disk starts no elections.
+/// At this limit the replica only answers heartbeats, and ignores ticks. The leader then resends at
+/// the pace of responses, and a replica with a hung disk starts no elections.
 pub const APPENDS_OUTSTANDING_MAX: usize = 128;
 
 /// Maximum log writes whose results may wait for a replica's next event. The caller's queue of

@@ -11,7 +11,9 @@ use super::Group;
 use crate::config::ReadMode;
 use crate::effect::{Effects, RejectReason};
 use crate::input::Ticket;
-use crate::limits::{READS_WAITING_MAX, SNAPSHOT_OFFER_TICKS, STEP_DOWN_ELECTIONS};
+use crate::limits::{
+    CAMPAIGN_APPENDS_MAX, READS_WAITING_MAX, SNAPSHOT_OFFER_TICKS, STEP_DOWN_ELECTIONS,
+};
 use crate::message_flags;
 use crate::reads::RoundId;
 
@@ -94,7 +96,9 @@ impl Group {
         } else {
             !self.election_timer.in_restart_wait()
                 && !self.election_timer.in_lease()
-                && !self.is_storing_vote()
+                && !self.awaits_votes()
+                && (self.pending_appends.len() < CAMPAIGN_APPENDS_MAX
+                    || is_planted(Fault::LogQueueUnbounded))
         };
         // Two empty voters of a new shard must not elect each other.
         allowed

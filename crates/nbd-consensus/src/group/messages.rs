@@ -20,7 +20,32 @@ impl Group {
         bytes: &Bytes,
         effects: &mut Effects,
     ) -> Result<(), MessageError> {
-        let mut message = codec::decode(bytes)?;
+        self.handle_decoded(codec::decode(bytes)?, effects)
+    }
+
+    /// Handles a heartbeat whose response can bypass the disk, and drops all other messages.
+    pub(super) fn handle_message_while_busy(
+        &mut self,
+        bytes: &Bytes,
+        effects: &mut Effects,
+    ) -> Result<(), MessageError> {
+        let (mut message, raft) = (codec::decode(bytes)?, &self.raw.raft);
+        if message.msg_type != MessageType::MsgHeartbeat
+            || (message.term, message.from) != (raft.term, raft.leader_id)
+            || self.pending_appends.vote_outstanding()
+        {
+            return Ok(());
+        }
+        // The commit of a membership change would need an append.
+        strip_log_updates(&mut message);
+        self.handle_decoded(message, effects)
+    }
+
+    fn handle_decoded(
+        &mut self,
+        mut message: Message,
+        effects: &mut Effects,
+    ) -> Result<(), MessageError> {
         let raft = &self.raw.raft;
         let guard = MessageGuard {
             replica: self.config.replica.get(),
@@ -87,8 +112,8 @@ impl Group {
             MessageType::MsgAppend if message.index == 0 && self.awaits_first_resync() => {
                 Some("this replica must begin with a snapshot")
             }
-            MessageType::MsgRequestPreVote if self.is_storing_vote() => {
-                Some("the previous election waits for this replica's disk")
+            MessageType::MsgRequestPreVote if self.awaits_votes() => {
+                Some("the votes of the previous election may still wait for a disk")
             }
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 if self.election_timer.in_restart_wait() {

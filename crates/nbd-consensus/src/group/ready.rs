@@ -137,10 +137,10 @@ fn fault_sends_early(kind: MessageType) -> bool {
 /// Prepares a message to bypass pending appends. Returns false if it must wait for them.
 ///
 /// The leader's reads and quorum checks need heartbeat responses, and must not depend on follower
-/// disks. A granted pre-vote promises nothing, and counts only within one short round.
+/// disks. A response to a pre-vote promises nothing, and counts only in one short round.
 fn bypass_disk(message: &mut eraftpb::Message) -> bool {
     if message.msg_type == MessageType::MsgRequestPreVoteResponse {
-        return !message.reject;
+        return true;
     }
     if message.msg_type != MessageType::MsgHeartbeatResponse
         || is_planted(Fault::InstallWaitsForIdleLog)

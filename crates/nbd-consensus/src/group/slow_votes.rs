@@ -1,14 +1,16 @@
 //! Lets an election succeed, however long the disks need to store its votes.
 //!
-//! A vote leaves only when it is durable, which can take many election timeouts. Three rules keep
+//! A vote leaves only when it is durable, which can take many election timeouts. Four rules keep
 //! the next election from replacing one that is about to succeed:
 //!
 //! - While a replica stores a term or vote, it neither campaigns nor answers a pre-vote. No higher
 //!   term can thus begin if the majority needs this replica.
 //! - Its election timeout starts again when the vote is durable.
 //! - A candidate that has timed out still counts the votes of its term.
+//! - After each further vote without a leader, a replica extends the first rule by the time of its
+//!   own sync. With four or more voters, those who are done could otherwise outrun the last one.
 //!
-//! No timeout grows, so fast disks elect as quickly after a slow election as before it.
+//! Only slow syncs add any time, so fast disks elect as quickly as without these rules.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +20,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::Group;
 use crate::input::ReadyNumber;
+use crate::limits::VOTE_WAIT_SYNCS_MAX;
 
 /// An undecided election in which this replica is a candidate.
 #[derive(Debug)]
@@ -29,17 +32,33 @@ pub(super) struct Candidacy {
     voters: BTreeSet<u64>,
 }
 
+/// How long this replica waits for the votes of the others. A known leader resets it.
+#[derive(Debug, Default)]
+pub(super) struct VoteWait {
+    /// The tick at which the pending term or vote went to the disk.
+    storing_since: Option<u64>,
+    /// The number of terms or votes that were stored.
+    stored: u64,
+    /// The tick at which the wait ends.
+    until: u64,
+}
+
 impl Group {
-    /// Whether a new term or vote waits for the disk.
-    pub(super) fn is_storing_vote(&self) -> bool {
-        self.pending_appends.vote_outstanding() && !is_planted(Fault::LateVotesIgnored)
+    /// Whether this replica holds back the next election, because votes may still wait for a disk.
+    pub(super) fn awaits_votes(&self) -> bool {
+        (self.pending_appends.vote_outstanding() || self.ticks < self.vote_wait.until)
+            && !is_planted(Fault::LateVotesIgnored)
     }
 
     pub(super) fn persisted(&mut self, number: ReadyNumber) {
-        let was_storing = self.is_storing_vote();
         let through = self.pending_appends.persisted(number);
         self.raw.on_persist_ready(through);
-        if was_storing && !self.is_storing_vote() && self.raw.raft.leader_id == raft::INVALID_ID {
+        let wait = &mut self.vote_wait;
+        if let Some(since) =
+            wait.storing_since.take_if(|_| !self.pending_appends.vote_outstanding())
+        {
+            wait.until = self.ticks + (self.ticks - since) * wait.stored.min(VOTE_WAIT_SYNCS_MAX);
+            wait.stored += 1;
             self.raw.raft.election_elapsed = 0;
         }
     }
@@ -52,7 +71,13 @@ impl Group {
     pub(super) fn track_candidacy(&mut self) {
         let raft = &self.raw.raft;
         let (term, committed) = (raft.term, raft.raft_log.committed);
-        let is_open = raft.leader_id == raft::INVALID_ID && !self.log_frozen;
+        let has_leader = raft.leader_id != raft::INVALID_ID;
+        if has_leader || is_planted(Fault::LateVotesIgnored) {
+            self.vote_wait = VoteWait::default();
+        } else if self.pending_appends.vote_outstanding() {
+            self.vote_wait.storing_since.get_or_insert(self.ticks);
+        }
+        let is_open = !has_leader && !self.log_frozen;
         self.candidacy.take_if(|it| !is_open || (it.term, it.committed) != (term, committed));
         if raft.state == StateRole::Candidate && !is_planted(Fault::LateVotesIgnored) {
             let voters = BTreeSet::new();

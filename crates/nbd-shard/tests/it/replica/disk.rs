@@ -232,6 +232,28 @@ fn a_damaged_entry_in_the_leaders_log_does_not_keep_a_follower_behind() {
     assert!(cluster.nodes[0].replica.status().compacted >= damaged);
 }
 
+// Bug: the follower fell silent when its queue was full, so each leader stepped down in turn.
+#[test]
+fn a_leader_waits_for_the_slow_disk_that_its_majority_needs() {
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
+    cluster.run(4);
+    let term = cluster.nodes[0].replica.summary().term;
+    cluster.cut.insert(1);
+    cluster.hung.insert(2);
+    cluster.propose(0, vec![(counter(1), 1)]);
+    for _ in 0..APPENDS_OUTSTANDING_MAX {
+        cluster.step(0, ReplicaEvent::PeerUnreachable(ReplicaId::new(3).unwrap()));
+        cluster.run(4);
+    }
+    assert!(cluster.nodes[2].replica.is_paused());
+    cluster.run(5 * SECOND);
+    assert!(cluster.nodes[2].log_writes.len() <= APPENDS_OUTSTANDING_MAX);
+    cluster.hung.clear();
+    cluster.run(SECOND);
+    assert_eq!((cluster.leader(), cluster.nodes[0].replica.summary().term), (Some(0), term));
+    assert_caught_up(&cluster, 2, 0);
+}
+
 #[test]
 fn log_writes_that_wait_for_a_disk_are_bounded() {
     for is_connected in [true, false] {
