@@ -45,6 +45,8 @@ pub(crate) enum Fault {
     Partition,
     /// Two nodes cannot reach each other. If one of them leads, the other one is isolated.
     BrokenLink,
+    /// The switch port of a server drops large packets, in one direction or both.
+    BlackHole,
     /// A load balancer reaches no node. Its clients continue through the other load balancer.
     CutOffBalancer,
     /// All connections between two machines are reset.
@@ -99,6 +101,14 @@ pub(crate) enum Fault {
     LocalReads,
     /// A single writer reads on the machine of a follower that needs a resync.
     ReadsInResync,
+    /// Some disks need up to 6 s for each access, and the leader is lost.
+    SlowElection,
+    /// One disk needs up to 5 s for each access, until health names it.
+    LastingSlowDisk,
+    /// The switch port of a node drops large packets, until health names it.
+    LastingBlackHole,
+    /// The links of the load balancers drop large packets, until health names them.
+    BalancerBlackHole,
     /// A node gets eight empty disks in a row.
     ManyNewDisks,
     /// One replica loses a chunk.
@@ -190,7 +200,7 @@ impl Fault {
     /// The faults that every world of a profile draws from.
     pub(crate) const fn specific_to(profile: Profile) -> &'static [Self] {
         match profile {
-            Profile::Mixed => &[Self::Partition, Self::Takeover],
+            Profile::Mixed => &[Self::Partition, Self::Takeover, Self::BlackHole],
             Profile::Migration => &[Self::Takeover, Self::Reset, Self::Kill],
             Profile::Groups => &[Self::Pause, Self::Reset, Self::Kill],
             Profile::Membership => &[Self::Kill],
@@ -219,6 +229,8 @@ impl Fault {
                 Self::OldDisk,
                 Self::BrokenLink,
                 Self::BrokenLink,
+                Self::BlackHole,
+                Self::BlackHole,
                 Self::CutOffBalancer,
                 Self::LostResolver,
                 Self::RemovedNode,
@@ -235,6 +247,11 @@ impl Fault {
                 Self::CutOffHosts,
                 Self::LocalReads,
                 Self::ReadsInResync,
+                Self::SlowElection,
+                Self::SlowElection,
+                Self::LastingSlowDisk,
+                Self::LastingBlackHole,
+                Self::BalancerBlackHole,
                 Self::ManyNewDisks,
                 Self::LostChunk,
                 Self::SmallerLog,
@@ -284,6 +301,7 @@ impl Fault {
 pub(crate) enum Recovery {
     Start(usize),
     Release(Vec<(usize, usize)>),
+    PassLargePackets(Vec<(usize, usize)>),
     Resolver(usize),
     DiskSpeed(usize),
     DiskSpace(usize),
@@ -328,6 +346,7 @@ impl World {
                 let other = machine % self.scenario.nodes + 1;
                 self.hold(vec![(machine, other), (other, machine)], until);
             }
+            Fault::BlackHole => self.open_black_hole(machine, until),
             Fault::CutOffBalancer => {
                 let nodes = 1..=self.scenario.nodes;
                 self.hold(nodes.flat_map(|n| [(machine, n), (n, machine)]).collect(), until);
@@ -390,6 +409,10 @@ impl World {
             Fault::CutOffHosts => self.cut_off_migration(machine)?,
             Fault::LocalReads => self.disturb_local_reads()?,
             Fault::ReadsInResync => self.read_during_resync()?,
+            Fault::SlowElection => self.elect_on_slow_disks(machine)?,
+            Fault::LastingSlowDisk => self.keep_one_disk_slow(machine)?,
+            Fault::LastingBlackHole => self.keep_black_hole_at_node(machine)?,
+            Fault::BalancerBlackHole => self.keep_black_hole_at_balancers(machine)?,
             Fault::ManyNewDisks => self.replace_disk_repeatedly(machine)?,
             Fault::LostChunk => self.lose_chunk(machine)?,
             Fault::SmallerLog => self.shrink_log(machine)?,
@@ -512,6 +535,24 @@ impl World {
         self.recoveries.push((until, Recovery::Release(links)));
     }
 
+    /// Drops the large packets between a machine and all other services.
+    pub(crate) fn open_black_hole(&mut self, machine: usize, until: SimTime) {
+        let others = (1..=self.scenario.control_machine()).filter(|other| *other != machine);
+        self.drop_large_packets(others.map(|other| (machine, other)).collect(), until);
+    }
+
+    /// Drops the large packets between these pairs of machines, in one direction or both.
+    pub(crate) fn drop_large_packets(&mut self, pairs: Vec<(usize, usize)>, until: SimTime) {
+        let back = pairs.iter().map(|(from, to)| (*to, *from)).collect();
+        let links = match self.fault_rng.random_range(0..4) {
+            0 => pairs,
+            1 => back,
+            _ => [pairs, back].concat(),
+        };
+        links.iter().for_each(|(from, to)| self.network.drop_large(*from, *to, true));
+        self.recoveries.push((until, Recovery::PassLargePackets(links)));
+    }
+
     fn reset(&mut self, machine: usize) {
         let other = self.fault_rng.random_range(1..=self.machines.len());
         if other == self.scenario.client_machine() {
@@ -557,10 +598,16 @@ impl World {
                 Recovery::Release(links) => {
                     links.iter().for_each(|(from, to)| self.network.hold(*from, *to, false));
                 }
+                Recovery::PassLargePackets(links) => {
+                    links.iter().for_each(|(from, to)| self.network.drop_large(*from, *to, false));
+                }
                 Recovery::Resolver(machine) => {
                     self.machines[machine - 1].resolver = self.scenario.resolver;
                 }
-                Recovery::DiskSpeed(machine) => self.machines[machine - 1].disk_period = 1,
+                Recovery::DiskSpeed(machine) => {
+                    let machine = &mut self.machines[machine - 1];
+                    (machine.disk_period, machine.sync_time) = (1, None);
+                }
                 Recovery::DiskSpace(machine) => self.disks[machine - 1].set_capacity(DISK_BYTES),
                 Recovery::Upgrade(machine) => self.upgrade(machine)?,
                 Recovery::Arrival(machine) => self.bring_in(machine)?,

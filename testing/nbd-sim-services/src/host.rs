@@ -8,7 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nbd_net::{Connector, Pauses};
 use nbd_sim_os::{SILENT, address};
@@ -39,6 +39,10 @@ pub(crate) struct Host {
     pub(crate) resolver: Resolver,
     is_disk_ready: bool,
     log_hangs: bool,
+    /// See [`Machine::sync_time`](crate::machine::Machine::sync_time).
+    pub(crate) sync_time: Option<Duration>,
+    /// When the current write of the log began.
+    sync_began: Option<Instant>,
     disk_waiters: Vec<Waker>,
 }
 
@@ -51,6 +55,8 @@ impl Host {
             resolver: Resolver::Healthy,
             is_disk_ready: true,
             log_hangs: false,
+            sync_time: None,
+            sync_began: None,
             disk_waiters: Vec::new(),
         }
     }
@@ -58,8 +64,20 @@ impl Host {
     /// Blocks or resumes all work that would run on a disk thread, or only the log's writes.
     pub(crate) fn set_disk_ready(&mut self, is_ready: bool, log_hangs: bool) {
         (self.is_disk_ready, self.log_hangs) = (is_ready, log_hangs);
-        if is_ready {
+        if is_ready || self.sync_time.is_some() {
             self.disk_waiters.drain(..).for_each(Waker::wake);
+        }
+    }
+
+    fn may_run(&mut self, thread: &str) -> bool {
+        let is_log_write = thread == "log write";
+        match self.sync_time {
+            Some(time) if is_log_write => {
+                self.sync_began.get_or_insert_with(Instant::now);
+                self.sync_began.take_if(|began| began.elapsed() >= time).is_some()
+            }
+            Some(_) if thread.ends_with("log") => true,
+            _ => self.is_disk_ready && !(self.log_hangs && is_log_write),
         }
     }
 }
@@ -84,7 +102,7 @@ fn with_current<T>(access: impl FnOnce(&mut Host) -> T) -> T {
 
 fn poll_disk(context: &Context<'_>, thread: &str) -> Poll<()> {
     with_current(|host| {
-        if host.is_disk_ready && !(host.log_hangs && thread == "log write") {
+        if host.may_run(thread) {
             return Poll::Ready(());
         }
         host.disk_waiters.push(context.waker().clone());

@@ -12,6 +12,7 @@
 //! - `local_reads`: a single writer whose follower lags, is ahead, or needs a resync.
 //! - `lost_writes`: old copies and discarded logs in a shard without a spare voter.
 //! - `moves`: wrong orders, outages and removed founders in a grown cluster.
+//! - `sick_parts`: disks that stay slow, and links that drop large packets.
 //! - `space`: small disks that clients fill.
 //! - `splits`: replicas and requests that are late for a split.
 //! - `writers`: two instances of the machine of a single writer, and a stalled migration.
@@ -25,6 +26,7 @@ mod limits;
 mod local_reads;
 mod lost_writes;
 mod moves;
+mod sick_parts;
 mod space;
 mod splits;
 mod writers;

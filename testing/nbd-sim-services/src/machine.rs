@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;
+use std::time::Duration;
 
 use nbd_service::panics::{self, PanicWatch};
 use nbd_service::tasks::BoxFuture;
@@ -26,6 +27,8 @@ pub(crate) struct Machine {
     pub(crate) disk_period: u64,
     /// No write of the log ends, while all other disk threads run.
     pub(crate) log_hangs: bool,
+    /// Each write of the log takes this long, in place of the wait for the disk's period.
+    pub(crate) sync_time: Option<Duration>,
     pub(crate) resolver: Resolver,
     /// Receives the panics of this machine. Without a watch, a panic ends the whole simulation.
     pub(crate) panics: Option<PanicWatch>,
@@ -46,6 +49,7 @@ impl Machine {
             paused_until: SimTime(0),
             disk_period: 1,
             log_hangs: false,
+            sync_time: None,
             resolver,
             panics: None,
         }
@@ -131,7 +135,7 @@ impl Machine {
         host::enter(&process.host);
         let mut host = process.host.borrow_mut();
         host.pauses.tick(local_time / MILLISECOND);
-        host.resolver = self.resolver;
+        (host.resolver, host.sync_time) = (self.resolver, self.sync_time);
         host.set_disk_ready(now.0.is_multiple_of(self.disk_period), self.log_hangs);
         &process.runtime
     }

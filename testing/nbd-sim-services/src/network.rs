@@ -51,6 +51,9 @@ const PIECES_MAX: usize = 64;
 /// Bytes of one piece.
 const PIECE_BYTES: usize = 64 << 10;
 
+/// The longest piece that passes an MTU black hole.
+const PACKET_BYTES_MAX: usize = 1500;
+
 /// The network of one simulation.
 pub(crate) struct Network {
     runtime: Runtime,
@@ -72,6 +75,8 @@ struct Links {
     delay_seed: u64,
     /// Whether bytes from one machine to another one wait.
     held: [[bool; MACHINES_MAX]; MACHINES_MAX],
+    /// Whether large pieces from one machine to another one wait, and all bytes behind them.
+    drops_large: [[bool; MACHINES_MAX]; MACHINES_MAX],
     /// Machines without power. Their peers do not learn that the connections have ended.
     unpowered: [bool; MACHINES_MAX],
     /// Machines whose service runs.
@@ -92,6 +97,7 @@ impl Network {
             delay_max: scenario.network_delay_max,
             delay_seed: 0,
             held: [[false; MACHINES_MAX]; MACHINES_MAX],
+            drops_large: [[false; MACHINES_MAX]; MACHINES_MAX],
             unpowered: [false; MACHINES_MAX],
             serving: [true; MACHINES_MAX],
             connections: BTreeMap::new(),
@@ -132,6 +138,12 @@ impl Network {
             self.route(from, to);
             self.route(to, from);
         }
+    }
+
+    /// Begins or ends an MTU black hole from one machine to another. Connections still open.
+    pub(crate) fn drop_large(&self, from: usize, to: usize, drops: bool) {
+        self.shared.links.lock().drops_large[from][to] = drops;
+        self.shared.changed.notify_waiters();
     }
 
     /// Resets all connections between two machines.
@@ -275,7 +287,13 @@ impl Shared {
         let write = async {
             while let Some((due, piece)) = pieces.recv().await {
                 sleep_until(due).await;
-                self.wait_while(|links| links.held[from][to] || links.unpowered[to]).await;
+                let is_large = piece.len() > PACKET_BYTES_MAX;
+                self.wait_while(|links| {
+                    links.held[from][to]
+                        || links.unpowered[to]
+                        || is_large && links.drops_large[from][to]
+                })
+                .await;
                 if piece.is_empty() {
                     return Ok(shutdown(&writer, Shutdown::Write)?);
                 }

@@ -246,6 +246,10 @@ impl Scenario {
             _ if self.splits => self.grow_to(Site::in_zones("abc"), 2),
             _ => {}
         }
+        if self.has_lasting_fault() {
+            // The user of snapshots expects its requests to end within seconds.
+            self.snapshots = false;
+        }
         if self.is_quiet() {
             (self.clients, self.snapshots) = (0, false);
         }
@@ -302,6 +306,15 @@ impl Scenario {
         matches!(self.faults[..], [Fault::ForkedHistory | Fault::DiscardedLog | Fault::CutOffHosts])
             || matches!(self.faults[..], [Fault::LocalReads | Fault::ReadsInResync])
             || self.splits && self.profile == Profile::Incident
+    }
+
+    /// Whether a sick part stays so until health names it.
+    fn has_lasting_fault(&self) -> bool {
+        use Fault::{BalancerBlackHole, LastingBlackHole, LastingSlowDisk, SlowElection};
+        matches!(
+            self.faults[..],
+            [SlowElection | LastingSlowDisk | LastingBlackHole | BalancerBlackHole]
+        )
     }
 
     pub(crate) fn has_small_disk(&self) -> bool {

@@ -110,6 +110,8 @@ pub enum FailureKind {
     /// Writes wait for one hung disk although a majority has stored them.
     #[error("no write was answered for {0} ms although only one node's disk hangs")]
     WaitsForOneDisk(u64),
+    #[error("no new leader has committed for {waited_ms} ms, although syncs take {sync_ms} ms")]
+    NoLeader { waited_ms: u64, sync_ms: u64 },
     /// The leader accepted a removal although the remaining voters cannot commit.
     #[error("entry {index} was not committed for {waited_ms} ms after the removal of a voter")]
     RemovalStopsWrites { index: LogIndex, waited_ms: u64 },

@@ -90,6 +90,9 @@ pub enum FaultKind {
     /// The leader loses its disk while a follower copies from it. The other nodes may lose power,
     /// and thus forget how far the log is committed.
     WipeSource,
+    /// Some disks need up to seconds for each sync and read, until all faults end. Without other
+    /// faults, the leader also stops, or its links drop large messages.
+    SickParts,
 }
 
 impl FaultKind {
@@ -130,7 +133,7 @@ impl FaultKind {
             Self::CrashInCheckpoint | Self::Strand | Self::Resize | Self::Recreate => SECOND,
             Self::HungLeader | Self::Misread | Self::DamagedLog | Self::WipeAgain => SECOND,
             Self::BusyDisk | Self::RemoveVoter | Self::FlappingLink => 300 * MILLISECOND,
-            Self::Absence | Self::Replace => 1_500 * MILLISECOND,
+            Self::Absence | Self::Replace | Self::SickParts => 1_500 * MILLISECOND,
             Self::BitFlip | Self::FrontCrash | Self::FailedSync => 2 * SECOND,
             Self::FullDisk | Self::HungDisk | Self::Blackout | Self::Wipe => 3 * SECOND,
         }
@@ -308,7 +311,11 @@ impl Profile {
         if rng.chance(500_000) {
             profile.split_reads(&mut rng);
         }
-        profile.maybe_add_situation(&mut rng);
+        if seed % 16 == 9 {
+            profile.add_situation("sick", &mut rng);
+        } else {
+            profile.maybe_add_situation(&mut rng);
+        }
         if seed % 8 == 6 {
             profile.local_reads = true;
             // A single writer does not follow its volume to a successor.
@@ -395,7 +402,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 39] = [
+    pub const NAMES: [&'static str; 40] = [
         "calm",
         "elections",
         "cut",
@@ -435,6 +442,7 @@ impl Profile {
         "backlogs",
         "groups",
         "followers",
+        "sick",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -479,6 +487,7 @@ impl Profile {
     /// | `megabytes` | like `direct`, with writes of up to 1 MiB |
     /// | `backlogs` | absent and new replicas replay backlogs, while leaders change and disks fill |
     /// | `followers` | single writers read from followers that lag or resync, and are replaced |
+    /// | `sick` | leaders are lost while disks stay slow |
     /// | `groups` | cuts across shards, whose calls arrive late, twice or never |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {

@@ -20,6 +20,7 @@
 //! - `cuts`: takes snapshots of several volumes at one instant.
 //! - `catalogue`: resizes and deletes volumes. `damage`: repairs damaged chunks.
 //! - `nemesis`, `disks`, `links`: fault injection. `operator`: removes and replaces replicas.
+//! - `sick_parts`: disks that stay slow, and links that drop large messages.
 //! - `phases`: healing, and the final checks. `catch_up`: the checks of replicas that lagged.
 //! - `contents`: compares replicas with the ledger. `leaks`: checks that all slots are freed.
 
@@ -50,6 +51,7 @@ mod operator;
 mod phases;
 mod resync;
 mod server;
+mod sick_parts;
 mod snapshots;
 mod writers;
 
@@ -482,7 +484,7 @@ impl World {
         }
         self.queue_writes(node, shard, actions.log_writes);
         for plan in actions.fetch {
-            let wait = self.read_delay();
+            let wait = self.read_delay() + self.slow_disk_delay(node);
             self.schedule.after(wait, ScheduledEvent::Fetched { node, incarnation, shard, plan });
         }
         if let Some(entries) = actions.save {
@@ -521,6 +523,9 @@ impl World {
     fn send_raft(&mut self, from: usize, shard: ShardId, message: &OutMessage) {
         let (to, bytes) = (message.to, self.as_received(&message.bytes));
         let Some(&node) = self.replica_nodes.get(&(shard, to)) else { return };
+        if self.nemesis.sick.drops((from, node), bytes.len()) {
+            return;
+        }
         if let Some(wait) = self.late_arrival(node) {
             self.schedule.after(wait, ScheduledEvent::Raft { node, shard, to, bytes });
             return;

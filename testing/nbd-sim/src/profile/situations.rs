@@ -145,6 +145,11 @@ impl Profile {
                 self.faults.extend([Crash, FullDisk, Replace].map(|kind| (kind, 6 * SECOND)));
                 &[Absence, Transfer]
             }
+            "sick" => {
+                self.slow_down_clients();
+                self.operations = 400;
+                &[FaultKind::SickParts]
+            }
             "groups" => {
                 self.stress_cuts(rng);
                 &[]

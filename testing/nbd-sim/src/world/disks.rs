@@ -57,8 +57,7 @@ impl World {
         }
     }
 
-    /// Keeps the log of one node busy while clients write. Elections could time out again and again
-    /// if a majority were this slow.
+    /// Keeps the log of one node busy while clients write.
     pub(super) fn keep_disk_busy(&mut self) {
         if self.nemesis.busy.is_none() {
             let n = self.nemesis.rng.random_range(0..self.nodes.len());

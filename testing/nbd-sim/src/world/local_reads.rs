@@ -111,6 +111,7 @@ impl World {
 
     pub(super) fn on_follower_read(&mut self, n: usize, client: usize, read: FollowerRead) {
         let (bytes, wait) = (self.read_as_follower(n, client, read), self.read_delay());
+        let wait = wait + self.slow_disk_delay(n);
         self.schedule.after(wait, ScheduledEvent::FollowerAnswer { client, read, bytes });
     }
 

@@ -66,7 +66,7 @@ impl World {
         } else if empty {
             1_000
         } else {
-            self.write_delay()
+            self.write_delay() + self.slow_disk_delay(n)
         };
         self.schedule.after(wait, ScheduledEvent::LogDone { node: n, incarnation });
     }

@@ -10,6 +10,7 @@ use rand::rngs::StdRng;
 use super::links::{Flapping, LateMessages};
 use super::operator::OperatorStep;
 use super::phases::Phase;
+use super::sick_parts::SickParts;
 use super::{ScheduledEvent, TraceEvent, World};
 use crate::network::{Host, Side};
 use crate::profile::FaultKind;
@@ -35,6 +36,7 @@ pub(super) struct Nemesis {
     pub(super) busy: Option<usize>,
     pub(super) late: Option<LateMessages>,
     pub(super) flapping: Option<Flapping>,
+    pub(super) sick: SickParts,
     /// The replicas that the operator has asked to remove.
     pub(super) removed: Vec<ReplicaId>,
     /// The last time at which a fault was seen to be active.
@@ -86,11 +88,15 @@ pub(super) enum FaultStep {
     },
     /// Restores the links of all nodes except the flapping one.
     EndFlapping,
+    /// A link that drops large messages now passes none.
+    LosePadding,
+    /// Checks that a new leader commits beside sick parts.
+    AwaitElection,
     Operator(OperatorStep),
 }
 
 impl Nemesis {
-    pub(super) const fn new(rng: StdRng) -> Self {
+    pub(super) fn new(rng: StdRng) -> Self {
         Self {
             rng,
             flipped: None,
@@ -98,6 +104,7 @@ impl Nemesis {
             busy: None,
             late: None,
             flapping: None,
+            sick: SickParts::default(),
             removed: Vec::new(),
             last_fault: SimTime(0),
         }
@@ -156,6 +163,7 @@ impl World {
             FaultKind::FlappingLink => self.begin_flapping(),
             FaultKind::Replace => self.replace_one(),
             FaultKind::WipeSource => self.wipe_source(),
+            FaultKind::SickParts => self.sicken(),
         }
     }
 
@@ -364,6 +372,8 @@ impl World {
             FaultStep::ExpectAnswers { before } => self.expect_answers(before),
             FaultStep::AwaitVoter { node, polls_left } => self.await_voter(node, polls_left),
             FaultStep::EndFlapping => self.end_flapping(),
+            FaultStep::LosePadding => self.lose_padding(),
+            FaultStep::AwaitElection => self.await_election(),
             FaultStep::Operator(step) => self.on_operator_step(step),
             FaultStep::RestoreSpace(n) => {
                 self.nodes[n].disk_full = false;

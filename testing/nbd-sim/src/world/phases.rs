@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use nbd_model::{LogIndex, ShardId, VolumeId};
 use nbd_store::{RangeDigest, ReadError, ShardReader};
 
+use super::sick_parts::SickParts;
 use super::{ScheduledEvent, World};
 use crate::failure::FailureKind;
 use crate::history::SECTOR_BYTES;
@@ -44,6 +45,7 @@ impl World {
         let late = |since: SimTime| now.0 - since.0 > PHASE_MAX;
         self.watch_removals();
         match self.phase {
+            Phase::Busy if self.nemesis.sick.awaits_election() => {}
             Phase::Busy if self.workload.left == 0 || now > BUSY_MAX => self.heal(),
             Phase::CatchingUp { since } => match self.lagging_node() {
                 None => self.end_load(),
@@ -78,6 +80,7 @@ impl World {
         self.workload.left = 0;
         self.workload.quiet = false;
         (self.nemesis.late, self.nemesis.flapping) = (None, None);
+        self.nemesis.sick = SickParts::default();
         self.network.heal();
         self.profile.disk.stall_ppm = 0;
         self.paused.fill(SimTime::default());

@@ -236,6 +236,7 @@ impl World {
 
     fn begin_read(&mut self, n: usize, job: ReadJob) {
         let (incarnation, wait) = (self.nodes[n].incarnation, self.read_delay());
+        let wait = wait + self.slow_disk_delay(n);
         self.schedule.after(wait, ScheduledEvent::Read { node: n, incarnation, job });
     }
 

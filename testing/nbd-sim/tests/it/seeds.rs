@@ -97,6 +97,13 @@ fn a_run_takes_groups_and_settles_abandoned_cuts() {
 }
 
 #[test]
+fn a_run_elects_leaders_beside_sick_parts() {
+    let report = run(1, Profile::named("sick", 1).expect("the profile exists"), None, false);
+    assert_eq!(report.failure, None);
+    assert!(report.counts.contains_key("elections beside sick parts"), "{:#?}", report.counts);
+}
+
+#[test]
 fn a_run_replays_backlogs() {
     let report = run(1, Profile::named("backlogs", 1).expect("the profile exists"), None, false);
     assert_eq!(report.failure, None);

@@ -35,6 +35,7 @@ macro_rules! cases {
 
 cases! {
     abandoned_relay_delivers: ("outage", "cut-off-balancer"), 1, "not linearizable";
+    attach_timeout_fixed: ("incident", "slow-election"), 1, "slow disks must serve";
     bad_sector_is_fatal: ("damage", "bad-sector"), 29, "input/output error";
     copies_forgotten: ("life", "old-majority"), 1, "health says ok, but";
     dead_learners_kept: ("incident", "many-new-disks"), 1, "must join with its new disk";
@@ -58,6 +59,7 @@ cases! {
     late_address_is_fatal: ("incident", "late-network"), 1, "cannot listen";
     left_client_unnoticed: ("outage", "cut-off-balancer"), 40, "not linearizable";
     limit_starves: ("incident", "limited-volume"), 1, "must not delay another volume";
+    links_unpadded: ("outage", "black-hole"), 1, "has a healthy majority";
     lost_successor_ignored: ("incident", "lost-successor"), 1, "disconnected client";
     map_on_io_path: ("incident", "lost-first-shard"), 1, "must serve without shard 0";
     missing_chunk_unrepaired: ("incident", "lost-chunk"), 1, "replicas differ";
@@ -136,6 +138,12 @@ fn clients_notice_the_faults_of_the_queue_of_writers() {
         Case { plant: plant.to_owned(), world: ("migration", "reset"), first_seed: 1, symptom }
             .check();
     }
+}
+
+#[test]
+fn clients_notice_elections_that_ignore_late_votes() {
+    let (plant, world) = ("late-votes-ignored".to_owned(), ("incident", "slow-election"));
+    Case { plant, world, first_seed: 1, symptom: "slow disks must serve" }.check();
 }
 
 fn plant_of(test: &str) -> String {

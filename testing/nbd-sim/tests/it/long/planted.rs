@@ -50,6 +50,7 @@ cases! {
         incoming_ends_source: "hosts", 1;
         install_waits_for_idle_log: "busy", 1;
         late_take_over: "hosts", 1;
+        late_votes_ignored: "sick", 1;
         lease_not_checked_after_read: "pauses", 10;
         lease_overlong: "leases", 2;
         log_freed_before_sync: "log", 5;
