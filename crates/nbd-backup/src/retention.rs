@@ -24,9 +24,13 @@ const RULES: &str = "use last:N, hourly:N, daily:N, weekly:N, monthly:N or yearl
 #[serde(default)]
 pub struct Job {
     pub name: String,
-    /// Tells the job from a removed one with its name. Earlier releases do not record it.
+    /// Tells the job from a removed one with its name. Without it, the job owns no backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<Timestamp>,
+    /// When the run was due, or when a requested run has started. The rules count by this time,
+    /// because a snapshot can be late or early enough to fall into the period of another run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled: Option<Timestamp>,
     /// The job's settings at the time of the backup.
     pub settings: serde_json::Value,
 }
@@ -45,11 +49,9 @@ pub enum JobFilter {
 impl JobFilter {
     fn selects(&self, backup: &Backup) -> bool {
         match (self, &backup.job) {
-            // A name alone must not hand the archive of a removed job to shorter rules. With the
-            // same settings, a new job deletes only what the removed one would have deleted.
+            // A name alone must not hand the archive of a removed job to shorter rules.
             (Self::Own(job), Some(maker)) => {
-                job.name == maker.name
-                    && (job.created == maker.created || job.settings == maker.settings)
+                job.name == maker.name && job.created.is_some() && job.created == maker.created
             }
             (Self::Named(name), Some(maker)) => *name == maker.name,
             (Self::Unknown, None) => backup.by_job,
@@ -120,7 +122,8 @@ impl PruneOptions {
     }
 
     /// Whether the rules count `backup`, and may delete it.
-    pub(crate) fn sees(&self, backup: &Backup) -> bool {
+    #[must_use]
+    pub fn sees(&self, backup: &Backup) -> bool {
         self.cluster.as_ref().is_none_or(|cluster| *cluster == backup.snapshot.cluster)
             && self.by_job.is_none_or(|by_job| by_job == backup.by_job)
             && self.job.as_ref().is_none_or(|job| job.selects(backup))
@@ -229,7 +232,10 @@ fn firsts<'a, P: Ord>(
 ) -> Vec<&'a Backup> {
     let mut seen = BTreeSet::new();
     let mut firsts = backups.to_vec();
-    firsts.retain(|backup| seen.insert(period_of(backup.time())));
+    firsts.retain(|backup| {
+        let scheduled = backup.job.as_ref().and_then(|job| job.scheduled);
+        seen.insert(period_of(scheduled.unwrap_or_else(|| backup.time())))
+    });
     firsts.split_off(firsts.len().saturating_sub(count))
 }
 

@@ -131,6 +131,11 @@ impl Survey {
     ) -> Start {
         let (added_bytes, resumed) =
             self.interrupted().map_or((0, false), |it| (it.added_bytes, true));
+        let mut job = options.job.clone();
+        if let (Some(job), Some(interrupted)) = (&mut job, self.interrupted()) {
+            // The old snapshot must not take the period of the new backup that follows it.
+            job.scheduled = interrupted.job.as_ref().and_then(|it| it.scheduled);
+        }
         let Self { names, origin, remaining, reason, cluster, share, .. } = self;
         let (mut old_snapshots, mut warnings) = (self.old_snapshots, self.warnings);
         old_snapshots.retain(|old| *old != snapshot);
@@ -153,7 +158,7 @@ impl Survey {
             chosen: options.snapshot.is_some(),
             group: None,
             by_job: options.by_job || options.job.is_some(),
-            job: options.job.clone(),
+            job,
             read_back: share.end(),
             snapshot,
             settings: options.settings.clone(),

@@ -110,11 +110,42 @@ async fn rules_count_the_periods_of_their_time_zone() {
     }
 }
 
+fn run_of(scheduled: &str) -> Job {
+    Job { name: "j".to_owned(), scheduled: scheduled.parse().ok(), ..Job::default() }
+}
+
+#[tokio::test]
+async fn a_backup_counts_for_the_day_on_which_its_run_was_due() {
+    let mut world = World::new(4096).await;
+    for (due, taken) in [("01", "01T23:59"), ("02", "03T00:01"), ("03", "03T23:59")] {
+        world.options.job = Some(run_of(&format!("2027-01-{due}T23:59Z")));
+        world.volume.edit(|it| it.clock = format!("2027-01-{taken}Z").parse().unwrap());
+        world.backup().await.unwrap();
+    }
+    world.options.job = Some(run_of("2027-01-04T23:59Z"));
+    world.volume.edit(|it| it.clock = "2027-01-04T23:59Z".parse().unwrap());
+    world.backup().await.unwrap();
+    assert_eq!(world.prune("daily:7").await.unwrap().kept, 4);
+}
+
+#[tokio::test]
+async fn a_job_without_a_time_of_creation_owns_no_backup() {
+    let mut world = World::new(4096).await;
+    let job = Job { name: "j".to_owned(), ..Job::default() };
+    world.options.job = Some(job.clone());
+    world.backup().await.unwrap();
+    world.backup().await.unwrap();
+    let job = Some(JobFilter::Own(Box::new(job)));
+    let options = PruneOptions { keep_last: 1, job, ..PruneOptions::default() };
+    assert_eq!(world.prune_with(options).await.unwrap().kept, 2);
+}
+
 #[tokio::test]
 async fn rules_see_only_the_backups_of_their_job() {
     let job = |name: &str, created: i64, settings: &str| Job {
         name: name.to_owned(),
         created: jiff::Timestamp::from_second(created).ok(),
+        scheduled: None,
         settings: settings.into(),
     };
     let mut world = World::new(4096).await;
@@ -135,7 +166,7 @@ async fn rules_see_only_the_backups_of_their_job() {
     for (filter, deleted) in [
         (own("a", 1, "x"), Some(2)),
         (own("a", 1, "replaced"), Some(2)),
-        (own("a", 2, "x"), Some(2)),
+        (own("a", 2, "x"), None),
         (own("a", 2, "added again"), None),
         (own("c", 1, "x"), None),
         (JobFilter::Named("b".to_owned()), Some(4)),

@@ -34,7 +34,8 @@ pub(super) struct Jobs {
 #[serde(default)]
 pub(super) struct StoredJob {
     pub(super) settings: JobSettings,
-    /// When the job got its name. New settings keep it, but an earlier release drops it.
+    /// When the job got its name. New settings keep it. If an earlier release has dropped it, the
+    /// next run sets a new time, and the job's older backups stay like those of a removed job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) created: Option<Timestamp>,
     /// When the job got these settings.
@@ -42,6 +43,9 @@ pub(super) struct StoredJob {
     /// The number of the run that has started last, and its time.
     pub(super) current: u64,
     pub(super) started: Timestamp,
+    /// When that run was due, or else when it has started. An earlier release drops it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) scheduled: Option<Timestamp>,
     /// The latest runs by their numbers, oldest first.
     pub(super) runs: Vec<(u64, RunState)>,
     /// The last result, and the number of its run.
@@ -142,8 +146,12 @@ impl StoredJob {
 
     pub(super) fn rules(&self) -> Result<JobRules, ErrorResponse> {
         let settings = &self.settings;
-        let recorded = serde_json::json!(settings);
-        let job = Job { name: settings.name.clone(), created: self.created, settings: recorded };
+        let job = Job {
+            name: settings.name.clone(),
+            created: self.created,
+            scheduled: Some(self.scheduled.unwrap_or(self.started)),
+            settings: serde_json::json!(settings),
+        };
         let mut keep = retention(settings)?;
         keep.time_zone = time_zone(settings);
         if keep.time_zone.is_none() {
@@ -154,7 +162,7 @@ impl StoredJob {
         // The default age suits daily backups, and would raise a false alarm for rarer ones.
         let hours = period(settings).as_hours();
         let max_age = (hours > 24).then(|| format!("{}h", 2 * hours));
-        Ok(JobRules { job, labels: settings.labels.clone(), keep, max_age })
+        Ok(JobRules { job, labels: settings.labels.clone(), keep, max_age, others: Vec::new() })
     }
 
     pub(super) const fn run_id(&self) -> RunId {
@@ -171,10 +179,14 @@ impl StoredJob {
         self.run_id() == run && self.state() != Some(RunState::Cancelled)
     }
 
-    pub(super) fn next_run(&self, now: Timestamp) -> Timestamp {
+    fn schedule(&self) -> Schedule {
         // This machine may not know the time zone. A backup at another hour is better than none.
         let daily = Schedule::Every(period(&self.settings));
-        Schedule::of(&self.settings).unwrap_or(daily).next(self.added, self.started, now)
+        Schedule::of(&self.settings).unwrap_or(daily)
+    }
+
+    pub(super) fn next_run(&self, now: Timestamp) -> Timestamp {
+        self.schedule().next(self.added, self.started, now)
     }
 
     /// A time far in the future proves no backup either.
@@ -203,6 +215,9 @@ impl StoredJob {
 
     pub(super) fn start_if_due(&mut self, now: Timestamp) {
         if self.is_due(now) {
+            self.created.get_or_insert(now);
+            let due = self.schedule().latest(self.added, self.started, now);
+            self.scheduled = Some(due.unwrap_or(now));
             (self.current, self.started) = (self.request(), now);
             self.set_state(RunState::Running);
         }

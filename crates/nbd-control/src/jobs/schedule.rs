@@ -1,5 +1,6 @@
 //! When a job runs. Nothing here reads a clock.
 
+use std::iter::successors;
 use std::ops::RangeInclusive;
 
 use jiff::civil::Time;
@@ -60,6 +61,24 @@ impl Schedule {
             }
         };
         next.unwrap_or(Timestamp::MAX)
+    }
+
+    /// The latest time after `last` at which a run was due, if there is one.
+    pub(super) fn latest(
+        &self,
+        added: Timestamp,
+        last: Timestamp,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let period = match self {
+            Self::Every(period) => *period,
+            Self::Daily(..) => SignedDuration::from_hours(24),
+        };
+        let from = now.checked_sub(period * 2).unwrap_or(last).max(last);
+        let after = |time: &Timestamp| {
+            Some(self.next(added, *time, now)).filter(|next| time < next && *next <= now)
+        };
+        successors(after(&from), after).last()
     }
 }
 

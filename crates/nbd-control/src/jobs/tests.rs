@@ -83,6 +83,32 @@ fn outages_and_jumps_of_the_clock_cause_one_run() {
 }
 
 #[test]
+fn backups_record_when_their_run_was_due() {
+    let mut job = added(&daily("23:59", "Europe/Berlin"), time("2027-01-01T12:00Z"));
+    for (is_requested, start, scheduled) in [
+        (false, "2027-01-01T23:02Z", "2027-01-01T22:59Z"),
+        (true, "2027-01-02T09:00Z", "2027-01-02T09:00Z"),
+        (true, "2027-01-02T23:01Z", "2027-01-02T22:59Z"),
+        (false, "2027-01-09T08:00Z", "2027-01-08T22:59Z"),
+    ] {
+        if is_requested {
+            job.request();
+        }
+        assert!(run(&mut job, time(start), &missing(&[])));
+        assert_eq!(job.rules().unwrap().job.scheduled, Some(time(scheduled)));
+    }
+}
+
+#[test]
+fn a_job_that_has_lost_its_time_of_creation_gets_a_new_one() {
+    let mut job = StoredJob { created: None, ..added(&every(600), minute(0)) };
+    for now in [10, 20] {
+        assert!(run(&mut job, minute(now), &missing(&[])));
+        assert_eq!(job.rules().unwrap().job.created, Some(minute(10)));
+    }
+}
+
+#[test]
 fn bad_settings_name_their_field() {
     check(&every(5)).unwrap();
     for (settings, field) in [

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use nbd_api::{CopyKind, LAST_BACKUP_LABEL, UpdateVolume, Volume, VolumeSettings};
+use nbd_api::{CopyKind, LAST_BACKUP_LABEL, Labels, UpdateVolume, Volume, VolumeSettings};
 use nbd_api_client::{RETRY_DELAY, requests};
 use nbd_backup::store::StoreErrorKind;
 use nbd_backup::{
-    Backup, BackupOptions, BackupReport, Error, Homes, JobFilter, LiveVolume, PruneOptions,
-    Repository, VolumeId,
+    Backup, BackupOptions, BackupReport, Error, Homes, LiveVolume, PruneOptions, Repository,
+    VolumeId,
 };
 
 use super::identity::{RESTORED_LABEL, live, origin, restored};
@@ -161,12 +161,13 @@ impl<'a> Shared<'a> {
     }
 
     /// Restricts `rules` to the backups that this job, or else `nbdctl backup`, has made in this
-    /// cluster. The rules for all other backups are unknown here.
-    fn for_own_backups(&self, rules: PruneOptions) -> PruneOptions {
+    /// cluster. The rules for all other backups are unknown here. `labels` are the volume's.
+    fn for_own_backups(&self, rules: PruneOptions, labels: &Labels) -> PruneOptions {
         PruneOptions {
             cluster: Some(self.cluster_id.clone()),
             by_job: Some(self.job.is_some()),
-            job: self.job.map(|rules| JobFilter::Own(Box::new(rules.job.clone()))),
+            job: self.job.map(JobRules::filter),
+            also_keep: self.job.map(|job| job.also_keep(labels)).unwrap_or_default(),
             ..rules
         }
     }
@@ -231,7 +232,8 @@ impl Run<'_> {
             // A run can back up several snapshots of one volume, and reports them all.
             let reported = self.reports.iter().map(|it| &it.backup);
             let spare = reported.filter(|it| it.volume == *name).map(|it| it.id).collect();
-            let options = shared.for_own_backups(PruneOptions { spare, ..keep.clone() });
+            let rules = PruneOptions { spare, ..keep.clone() };
+            let options = shared.for_own_backups(rules, &volume.labels);
             let state = self.state_directory();
             let pruned = prune(repository, directory, name, &options, state, progress).await;
             if let Err(failure) = pruned {
@@ -290,7 +292,8 @@ impl Run<'_> {
             snapshot,
             read_back: true,
             saves_memory: shared.job.is_some(),
-            job: shared.job.map(|rules| rules.job.clone()),
+            by_job: shared.job.is_some(),
+            job: shared.job.and_then(JobRules::named_job).cloned(),
             full: cluster.options.restart,
             ..BackupOptions::new(&volume.name, settings)
         };
@@ -383,13 +386,15 @@ impl Run<'_> {
         })?;
         let Some(time) = shared.keep.and_then(|keep| keep.keep_deleted) else { return Ok(()) };
         let rules = PruneOptions { keep_deleted: Some(time), ..PruneOptions::default() };
-        let options = shared.for_own_backups(rules);
+        // Another timer or unknown job, with another time, may be in charge of the other volumes.
+        // A named job sees only its own backups, also those of a volume that has lost its labels.
+        let is_named = shared.job.and_then(JobRules::named_job).is_some();
+        let labels = if is_named { &[][..] } else { &self.selection.labels[..] };
         for (directory, name, settings) in deleted {
-            // Another timer, with another time, may be in charge of the other volumes.
-            let labels = &self.selection.labels;
             if labels.iter().any(|(label, value)| settings.labels.get(label) != Some(value)) {
                 continue;
             }
+            let options = shared.for_own_backups(rules.clone(), &settings.labels);
             let state = self.state_directory();
             let pruned = prune(repository, directory, &name, &options, state, progress).await;
             if let Err(failure) = pruned {

@@ -2,7 +2,7 @@
 
 use nbd_api::{Labels, Volume};
 use nbd_api_client::requests;
-use nbd_backup::{BackupReport, Job, PruneOptions, Repository};
+use nbd_backup::{BackupReport, Job, JobFilter, PruneOptions, Repository};
 
 use super::identity::origin;
 use super::incremental::Shared;
@@ -13,12 +13,34 @@ use crate::{Call, Failure, ManagedCluster, Outcome};
 /// Which volumes a job covers, and which of their backups stay.
 #[derive(Debug, Clone, Default)]
 pub struct JobRules {
-    /// Each backup records this, and `keep` applies only to the job's own.
+    /// Each backup records this, and `keep` applies only to the job's own. All jobs without a
+    /// name count as one unknown job.
     pub job: Job,
     pub labels: Labels,
     pub keep: PruneOptions,
     /// Becomes the maximum age of the backups of each volume that has none.
     pub max_age: Option<String>,
+    /// The labels and rules of other jobs. This job deletes no backup that these rules keep.
+    pub others: Vec<(Labels, PruneOptions)>,
+}
+
+impl JobRules {
+    /// What the backups record about the job.
+    pub(super) fn named_job(&self) -> Option<&Job> {
+        Some(&self.job).filter(|job| !job.name.is_empty())
+    }
+
+    /// Selects the backups that the job may delete.
+    pub(super) fn filter(&self) -> JobFilter {
+        self.named_job().map_or(JobFilter::Unknown, |job| JobFilter::Own(Box::new(job.clone())))
+    }
+
+    /// The rules of the other jobs that cover a volume with these labels.
+    pub(super) fn also_keep(&self, labels: &Labels) -> Vec<PruneOptions> {
+        let covers = |wanted: &Labels| wanted.iter().all(|(name, it)| labels.get(name) == Some(it));
+        let others = self.others.iter().filter(|(wanted, _)| covers(wanted));
+        others.map(|(_, keep)| keep.clone()).collect()
+    }
 }
 
 /// How the backup of one volume has ended.
@@ -124,5 +146,20 @@ impl<'a> JobBackups<'a> {
             run.record_deletions().await?;
             run.failed.check("cannot delete the expired backups of deleted volumes")
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{JobFilter, JobRules, Labels, PruneOptions};
+
+    #[test]
+    fn a_job_without_a_name_is_unknown_and_respects_the_others() {
+        let tier = |name: &str| Labels::from([("tier".to_owned(), name.to_owned())]);
+        let last = |keep_last| PruneOptions { keep_last, ..PruneOptions::default() };
+        let others = vec![(tier("gold"), last(2)), (tier("tin"), last(3))];
+        let rules = JobRules { keep: last(1), others, ..JobRules::default() };
+        assert!(rules.named_job().is_none() && matches!(rules.filter(), JobFilter::Unknown));
+        assert!(rules.also_keep(&tier("gold")).iter().map(|it| it.keep_last).eq([2]));
     }
 }
