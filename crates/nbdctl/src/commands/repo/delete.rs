@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use nbd_backup::{Id, JobFilter, PruneOptions, PruneReport, Repository, VolumeId};
+use jiff::tz::TimeZone;
+use nbd_backup::{Backup, Id, JobFilter, PruneOptions, PruneReport, Repository, VolumeId};
 use nbd_copy::{FailedVolumes, repository};
 use serde_json::{Value, json};
 
@@ -34,13 +35,18 @@ pub(super) struct PruneArgs {
     #[command(flatten)]
     keep: KeepFlags,
 
-    /// Apply the rules only to the backups of this job, even if it was removed.
+    /// Apply the rules only to the backups of this job, even if it was removed. Its time zone
+    /// becomes the default of --time-zone.
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
 
     /// Apply the rules only to the backups of jobs that did not record their names.
     #[arg(long, conflicts_with = "job")]
     unknown_job: bool,
+
+    /// Apply the rules only to the backups that no job has made, such as those of a timer.
+    #[arg(long, conflicts_with_all = ["job", "unknown_job"])]
+    no_job: bool,
 
     /// Apply the rules only to the backups of the cluster with this ID.
     #[arg(long, value_name = "ID")]
@@ -106,13 +112,26 @@ impl PruneArgs {
         let named = self.job.clone().map(JobFilter::Named);
         let mut options = PruneOptions {
             job: named.or(self.unknown_job.then_some(JobFilter::Unknown)),
+            by_job: self.no_job.then_some(false),
             cluster: self.cluster_id.clone(),
             dry_run: self.dry_run,
             ..self.keep.get().unwrap_or_default()
         };
+        let is_restricted = options.job.is_some() || self.no_job || self.cluster_id.is_some();
+        let mut backups = volumes.iter().flat_map(|volume| &volume.listing.backups);
+        if is_restricted && !backups.any(|backup| options.sees(backup)) {
+            progress.warn(
+                "warning: no backup matches the given job or cluster, so none expires; \
+                 `nbdctl repo list REPO` shows the job and the cluster of each backup",
+            );
+        }
+        // Without a valid zone for each volume, nothing is deleted.
+        let zones = volumes.iter().map(|volume| self.time_zone(&options, &volume.listing.backups));
+        let zones = zones.collect::<Result<Vec<_>, _>>()?;
         let state = state_directory().ok();
         let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
-        for ListedVolume { id, name, listing, .. } in &volumes {
+        for (ListedVolume { id, name, listing, .. }, zone) in volumes.iter().zip(zones) {
+            options.time_zone = zone;
             if options.has_rules() {
                 options.spare = listing.possible_predecessors().iter().map(|it| it.id).collect();
             }
@@ -133,6 +152,26 @@ impl PruneArgs {
         let printed = print_json(api_flags, progress, &reports.into());
         failed.check("the prune is unfinished")?;
         printed
+    }
+
+    /// The zone of `--time-zone`, or else the one that the newest backup of `--job` records.
+    fn time_zone(
+        &self,
+        options: &PruneOptions,
+        backups: &[Backup],
+    ) -> Result<Option<TimeZone>, Failure> {
+        if self.job.is_none() || options.time_zone.is_some() || !options.has_rules() {
+            return Ok(options.time_zone.clone());
+        }
+        let job = backups.iter().rfind(|it| options.sees(it)).and_then(|it| it.job.as_ref());
+        let Some(name) = job.and_then(|job| job.settings["time_zone"].as_str()) else {
+            return Ok(None);
+        };
+        TimeZone::get(name).map(Some).map_err(|_| {
+            let message = format!("nothing was deleted: this machine lacks the time zone {name:?}");
+            Failure::new(NOT_FOUND, message)
+                .hint("the job counts its days in that zone; install tzdata, or give --time-zone")
+        })
     }
 }
 

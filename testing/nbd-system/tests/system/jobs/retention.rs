@@ -48,7 +48,15 @@ fn a_job_deletes_no_backup_of_another_job() {
     }
     assert_eq!(shell.column(LIST, "job"), ["archive", "archive", "archive", "other", "short"]);
 
-    shell.run("repo prune repo --unknown-job --keep last:1");
+    for flag in ["--unknown-job", "--no-job", "--job archiv", "--cluster-id prod"] {
+        shell.prints(&format!("repo prune repo {flag} --keep last:1"), 0, "no backup matches");
+    }
+    shell.run("backup repo");
+    shell.run("backup repo");
+    shell.run("repo prune repo --no-job --keep last:1");
+    let ids = shell.column(LIST, "id");
+    assert_eq!(ids.len(), 6);
+    shell.run(&format!("repo forget repo db {} --yes", ids[5]));
     assert_eq!(shell.column(LIST, "id")[..3], archive);
     shell.run("repo prune repo --job archive --keep last:1");
     assert_eq!(shell.column(LIST, "job"), ["archive", "other", "short"]);
@@ -72,13 +80,13 @@ fn a_name_alone_gives_no_job_the_backups_of_a_removed_one() {
     shell.run("job rm nightly");
     add("--keep last:2");
     let same = run(&shell, "nightly", 1);
-    assert_left(&shell, &[&replaced[1..], &same]);
+    assert_left(&shell, &[&replaced, &same]);
 
     shell.run("job rm nightly");
     add("--keep last:1");
     let new = run(&shell, "nightly", 2);
     assert_eq!(new.len(), 1);
-    assert_left(&shell, &[&replaced[1..], &same, &new]);
+    assert_left(&shell, &[&replaced, &same, &new]);
 }
 
 #[test]
@@ -99,6 +107,25 @@ fn the_groups_and_deleted_volumes_of_a_removed_job_keep_their_backups() {
     shell.run("volume create web --size 1MiB");
     let web = run(&shell, "short", 1);
     assert_left(&shell, &[&archive, &web]);
+}
+
+#[test]
+fn the_backups_of_a_deleted_volume_expire_although_it_had_lost_its_label() {
+    let (_site, shell) = Site::start();
+    shell.add_repository("repo");
+    shell.run("volume create db --size 1MiB");
+    shell.run("volume label db tier=gold");
+    shell.run("job add gold --repo offsite --every 7d -l tier=gold --keep-deleted 0s");
+    run(&shell, "gold", 1);
+    shell.run("volume label db tier=silver");
+    shell.run("job add all --repo offsite --every 7d");
+    let all = run(&shell, "all", 1);
+
+    shell.run("volume rm db --with-snapshots --force --yes");
+    shell.run("volume create web --size 1MiB");
+    shell.run("volume label web tier=gold");
+    let web = run(&shell, "gold", 1);
+    assert_left(&shell, &[&all, &web]);
 }
 
 #[test]
@@ -143,23 +170,20 @@ fn the_rules_of_a_job_count_the_days_of_its_time_zone() {
     shell.add_repository("repo");
     shell.run("volume create db --size 1MiB");
     shell.run("job add nightly --repo offsite --every 7d");
-    let second_of = |at: usize| {
-        let time: Timestamp = shell.column(LIST, "time")[at].parse().unwrap();
-        time.as_second()
-    };
     let evening = run(&shell, "nightly", 1);
-    let first = second_of(0);
+    let first = shell.column(LIST, "time")[0].parse::<Timestamp>().unwrap().as_second();
     wait_until("the next second", || Timestamp::now().as_second() > first);
     let morning = run(&shell, "nightly", 1);
 
-    // In this zone, a day starts between the two backups.
-    fs::write(&zone, zone_file(-i32::try_from(second_of(1) % 86_400).unwrap())).unwrap();
+    // In this zone, a day starts between the two runs.
+    fs::write(&zone, zone_file(-i32::try_from((first + 1) % 86_400).unwrap())).unwrap();
     let rules = "--time-zone Island --keep daily:7";
     shell.run(&format!("job add nightly --repo offsite --at 12:00 {rules} --replace"));
     let newest = run(&shell, "nightly", 2);
     assert_eq!(newest.len(), 1);
     assert_left(&shell, &[&evening, &morning, &newest]);
     shell.run(&format!("repo prune repo {rules}"));
+    shell.run("repo prune repo --job nightly --keep daily:7");
     assert_left(&shell, &[&evening, &morning, &newest]);
     shell.prints("repo prune repo --keep daily:7 --time-zone Mars/Base", 64, "no known time zone");
 }
