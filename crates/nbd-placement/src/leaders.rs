@@ -26,7 +26,7 @@ impl<'a> View<'a> {
                 && shard.memory.keeps_leader_until <= self.now
                 && !shard.members.iter().any(is_claimed)
             {
-                let open = shard.members.iter().filter(|m| self.nodes[m.node].is_open());
+                let open = shard.members.iter().filter(|m| self.nodes[m.node].may_lead());
                 links[shard.leader].extend(open.map(|member| (index, *member)));
             }
         }

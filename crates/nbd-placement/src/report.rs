@@ -13,6 +13,8 @@ pub struct NodeReport {
     pub free_bytes: u64,
     /// The process runs, but its disk finishes no write.
     pub is_disk_hung: bool,
+    /// The disk would delay the clients of a leader. This is no reason to move a replica.
+    pub declines_leadership: bool,
     /// All replicas on the node's disk, also removed ones that it has not deleted yet.
     pub replicas: Vec<ReplicaReport>,
     /// The shards that the node leads.

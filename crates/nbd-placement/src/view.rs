@@ -16,7 +16,7 @@ use crate::memory::{Backoff, ShardMemory};
 use crate::obstacle::{Blocker, Obstacle};
 use crate::plan::{Action, Plan, RunningMove, RunningSplit};
 use crate::planner::Planner;
-use crate::report::{MemberReport, NodeReport};
+use crate::report::{MemberReport, NodeReport, ShardReport};
 
 pub(crate) struct View<'a> {
     pub planner: &'a Planner,
@@ -43,6 +43,7 @@ pub(crate) struct Node<'a> {
     pub is_cordoned: bool,
     pub is_resting: bool,
     pub is_disk_hung: bool,
+    pub declines_leadership: bool,
     /// An urgent move waits for the node, so balancing must not occupy it.
     pub is_wanted: bool,
     /// A split is running or planned on the node.
@@ -309,6 +310,9 @@ impl<'a> View<'a> {
             let usage = Usage { bytes: capacity.saturating_sub(free) as f64, replicas: 0 };
             let freeing = memory.map_or(0.0, |memory| memory.freeing_bytes);
             let (zone, index) = (entry.map(|entry| &entry.zone), self.nodes.len());
+            let has_other_leader = |led: &ShardReport| {
+                self.planner.shards.get(&led.shard).is_some_and(|shard| shard.leader != *name)
+            };
             self.nodes.push(Node {
                 name,
                 zone,
@@ -318,6 +322,10 @@ impl<'a> View<'a> {
                 is_cordoned: false,
                 is_resting: memory.is_some_and(|memory| self.now < memory.rests_until),
                 is_disk_hung: report.is_some_and(|report| report.is_disk_hung),
+                declines_leadership: report.is_some_and(|report| {
+                    // A report from before a leader handed over cannot tell why it did.
+                    report.declines_leadership || report.led.iter().any(has_other_leader)
+                }),
                 is_wanted: false,
                 is_splitting: false,
                 has_unlisted: false,
@@ -478,13 +486,17 @@ impl<'a> View<'a> {
 }
 
 impl Node<'_> {
-    /// Whether the node may get replicas and leaders.
+    /// Whether the node may get replicas.
     pub(crate) fn is_open(&self) -> bool {
         self.capacity > 0.0
             && self.silent_for.is_none()
             && !self.is_leaving
             && !self.is_cordoned
             && !self.is_disk_hung
+    }
+
+    pub(crate) fn may_lead(&self) -> bool {
+        self.is_open() && !self.declines_leadership
     }
 
     /// `bytes` as a percentage of the disk.

@@ -1,5 +1,5 @@
-//! What a node reports about itself for health warnings and support bundles. The node only
-//! measures, and the control API judges.
+//! What a node reports about itself for health warnings and support bundles. The control API
+//! judges these measurements. The node itself uses them only to decline leadership.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, LazyLock, Weak};
@@ -23,6 +23,15 @@ use crate::limits::{METRICS_BYTES_MAX, PROBE_READ_INTERVAL, PROBE_READS_MAX};
 
 /// Interval between updates of `log_write_pending_seconds`. Shorter than a scrape interval.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A probe read that has run this long counts as hung.
+const STALLED_READ: Duration = Duration::from_millis(500);
+
+/// A healthy hard disk needs a tenth of this time for a probe read.
+const SLOW_READ_MS: u64 = 100;
+
+/// Fewer slow reads in a row than a health warning needs, because a node loses little by them.
+const SLOW_READS_MIN: usize = 2;
 
 /// Cloned machines can share any one of these parts. A container with a network of its own counts
 /// as a machine, as it does for zones.
@@ -53,6 +62,15 @@ pub(crate) struct Diagnostics {
 pub(crate) struct ProbeReads {
     pending_since: Option<Instant>,
     took_ms: VecDeque<u64>,
+}
+
+impl ProbeReads {
+    /// Whether a read hangs, or the latest reads were all slow.
+    pub(crate) fn are_slow(&self) -> bool {
+        let is_slow = |took_ms: &&u64| **took_ms >= SLOW_READ_MS;
+        self.pending_since.is_some_and(|since| since.elapsed() >= STALLED_READ)
+            || self.took_ms.iter().rev().take_while(is_slow).count() >= SLOW_READS_MIN
+    }
 }
 
 impl Diagnostics {
@@ -120,4 +138,21 @@ pub(crate) async fn probe_reads(
         }
     };
     stop.run_until_cancelled(probes).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_are_slow_while_one_hangs_or_the_latest_were_slow() {
+        let are_slow = |pending_since, took_ms: &[u64]| {
+            ProbeReads { pending_since, took_ms: took_ms.iter().copied().collect() }.are_slow()
+        };
+        assert!(are_slow(Instant::now().checked_sub(STALLED_READ), &[1, 1]));
+        assert!(are_slow(None, &[1, 100, 3000]));
+        for took_ms in [&[][..], &[1, 3000], &[3000, 3000, 1]] {
+            assert!(!are_slow(None, took_ms), "{took_ms:?}");
+        }
+    }
 }

@@ -3670,7 +3670,7 @@ pub struct BalancerTls {
 /// The problems of a load balancer's links to the nodes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BalancerLinks {
-    /// Nodes have answered its last reports, but no node has told it a leader meanwhile.
+    /// For some seconds, it has had no stream over which a node reports a leader.
     #[prost(bool, tag = "1")]
     pub follows_no_node: bool,
     /// A leader's node that it reaches only through another node. Empty if there is none.
@@ -7618,6 +7618,10 @@ pub struct NodeReport {
     /// A write of the log has been running for several seconds.
     #[prost(bool, tag = "8")]
     pub is_disk_hung: bool,
+    /// Reads of the disk hang or are slow, or a replica recently gave up leadership because of the
+    /// disk. The planner gives the node no leadership. It moves no replica for this reason.
+    #[prost(bool, tag = "9")]
+    pub declines_leadership: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaUsage {

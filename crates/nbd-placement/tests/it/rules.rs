@@ -165,6 +165,30 @@ fn a_new_planner_keeps_space_for_the_copy_of_a_shard_whose_voters_are_all_down()
 }
 
 #[test]
+fn a_node_that_declines_leadership_gets_none_and_keeps_its_replicas() {
+    let mut world = cluster(&[0, 1, 2], &[[0, 1, 2]; 6]);
+    world.shards.iter_mut().for_each(|shard| shard.leader = Some(0));
+    world.nodes[2].declines_leadership = true;
+    assert_eq!(run(&mut world, 1500), NOTHING);
+    assert_eq!(obstacles(&world), NOTHING);
+    assert_eq!([0, 1, 2].map(|node| world.leaderships(node)), [3, 3, 0]);
+    world.nodes[2].declines_leadership = false;
+    assert_eq!(run(&mut world, 60), NOTHING);
+    assert_eq!([0, 1, 2].map(|node| world.leaderships(node)), [2, 2, 2]);
+}
+
+#[test]
+fn a_node_that_has_handed_over_gets_no_leadership_before_its_next_report() {
+    let mut world = cluster(&[0, 1, 2], &[[0, 1, 2]; 3]);
+    (0..3).for_each(|shard| world.shards[shard].leader = Some(shard));
+    world.run(60);
+    (world.nodes[2].declines_leadership, world.nodes[2].is_muted) = (true, true);
+    world.shards[2].elect(Some(0), world.now);
+    world.run(60);
+    assert_eq!(world.history, []);
+}
+
+#[test]
 fn balancing_spares_preferred_leaders() {
     let mut world = cluster(&[0, 1, 2, 0], &[[0, 1, 2]; 4]);
     world.shards.iter_mut().for_each(|shard| shard.preferred = vec![name(0)]);

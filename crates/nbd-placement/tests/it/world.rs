@@ -69,6 +69,7 @@ pub(crate) struct Node {
     /// With either of these, the node reports although its replicas are down.
     pub is_disk_hung: bool,
     pub has_stopped: bool,
+    pub declines_leadership: bool,
     /// Copies to the node make no progress.
     pub is_stuck: bool,
     /// The node's voters answer but lag, and apply this many entries in a second.
@@ -482,6 +483,7 @@ impl World {
             node: name(number),
             capacity_bytes: node.capacity,
             is_disk_hung: node.is_disk_hung,
+            declines_leadership: node.declines_leadership,
             free_bytes: node.capacity.saturating_sub(node.used()),
             replicas: node.replicas.iter().map(replica).collect(),
             led: led.map(|shard| self.shard_report(*shard, number, cordoned)).collect(),

@@ -474,8 +474,9 @@ impl Services {
         let writes = Arc::clone(&parts.diagnostics.writes);
         self.spawn(diagnostics::watch_pending_write(Arc::clone(&writes), self.stop.clone()));
         let Diagnostics { reads, log_files, .. } = &parts.diagnostics;
+        let reads = Arc::clone(reads);
         self.spawn(diagnostics::probe_reads(
-            Arc::clone(reads),
+            Arc::clone(&reads),
             log_files.clone(),
             self.stop.clone(),
         ));
@@ -518,7 +519,7 @@ impl Services {
             .add_service(history::service::server(self.history(), self.identity.cluster.clone()))
             .add_service(parts.sessions)
             .add_service(control)
-            .add_service(PlannerServer::new(self.start_planner(meter, writes)))
+            .add_service(PlannerServer::new(self.start_planner(meter, writes, reads)))
             .add_service(map::service::server(self.map(), self.stop.clone()))
             .add_service(
                 TlsReportsServer::new(balancers)
@@ -566,7 +567,12 @@ impl Services {
         self.spawn_until_stop(gauges::watch_disk(config.data_dir.clone()));
     }
 
-    fn start_planner(&self, meter: UsageMeter, writes: Arc<WriteTimes>) -> PlannerService {
+    fn start_planner(
+        &self,
+        meter: UsageMeter,
+        writes: Arc<WriteTimes>,
+        reads: Arc<parking_lot::Mutex<diagnostics::ProbeReads>>,
+    ) -> PlannerService {
         let (identity, peers) = (Arc::clone(&self.identity), Arc::clone(&self.admin_peers));
         let service = PlannerService::new(
             identity,
@@ -577,8 +583,15 @@ impl Services {
         );
         let (replicas, chunk_peers) = (self.replicas.clone(), Arc::clone(&self.chunk_peers));
         let removed = self.removed.clone();
-        let reporter =
-            Reporter { service: service.clone(), replicas, meter, chunk_peers, writes, removed };
+        let reporter = Reporter {
+            service: service.clone(),
+            replicas,
+            meter,
+            chunk_peers,
+            writes,
+            reads,
+            removed,
+        };
         self.spawn_until_stop(reporter.run());
         self.spawn_until_stop(service.clone().drive());
         service

@@ -15,12 +15,14 @@ use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::v1::planner_client::PlannerClient;
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::workers::run_blocking;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 use tracing::{debug, warn};
 
 use super::PlannerService;
 use super::wire::millis;
+use crate::diagnostics::ProbeReads;
 use crate::members::admin_service::{find_leader, has_caught_up};
 use crate::members::join::RemovedShards;
 use crate::registry::Replicas;
@@ -42,6 +44,7 @@ pub(crate) struct Reporter {
     pub(crate) meter: UsageMeter,
     pub(crate) chunk_peers: Arc<ChunkPeers>,
     pub(crate) writes: Arc<WriteTimes>,
+    pub(crate) reads: Arc<Mutex<ProbeReads>>,
     pub(crate) removed: RemovedShards,
 }
 
@@ -78,9 +81,16 @@ impl Reporter {
         }
     }
 
-    /// Changes with the replicas of this node, their leaders and their members.
+    /// All replicas share the disk, so the suspicion of one counts for the whole node.
+    fn declines_leadership(&self) -> bool {
+        let are_reads_slow = self.reads.lock().are_slow();
+        are_reads_slow || self.replicas.all().iter().any(|it| it.group.status().is_disk_suspect)
+    }
+
+    /// Changes with the replicas of this node, their leaders and members, and the disk's state.
     fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
+        self.declines_leadership().hash(&mut hasher);
         for replica in self.replicas.all() {
             let (group, members) = (&replica.group, replica.group.reader().membership());
             let route = group.route().borrow().clone();
@@ -101,6 +111,7 @@ impl Reporter {
             capacity_bytes: usage.capacity,
             free_bytes: usage.free,
             is_disk_hung: self.writes.pending() >= REPORT_INTERVAL,
+            declines_leadership: self.declines_leadership(),
             ..v1::NodeReport::default()
         };
         let mut writes = BTreeMap::new();

@@ -23,6 +23,7 @@ pub(super) fn report(report: &v1::NodeReport) -> Result<NodeReport, CallRefusal>
         capacity_bytes: report.capacity_bytes,
         free_bytes: report.free_bytes.min(report.capacity_bytes),
         is_disk_hung: report.is_disk_hung,
+        declines_leadership: report.declines_leadership,
         replicas: report.replicas.iter().map(replica).collect(),
         led: report.led.iter().map(shard).collect::<Result<_, _>>()?,
     })
