@@ -2,16 +2,30 @@
 //!
 //! The servers race to answer a probe, and only the winner gets the request. A change thus reaches
 //! one server, and a dead or frozen machine delays it only for a moment.
+//!
+//! The probe and its answer are large, so a server loses if its link drops large packets. Earlier
+//! releases ignore the padding, and send a small answer.
 
+use std::cell::RefCell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
-use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use std::{iter, thread};
 
 use nbd_net::connect::ATTEMPT_DELAY;
+use nbd_service::health::{PADDING_BYTES, PADDING_HEADER};
 use ureq::Agent;
 
 use crate::{Error, Server, TransportError};
+
+/// The padding is split, because proxies limit a header line to 8 KiB.
+const PADDING_LINES: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ProbeSize {
+    Large,
+    Small,
+}
 
 #[derive(Debug)]
 pub(crate) struct Choice {
@@ -36,31 +50,44 @@ impl Choice {
             return Ok(&self.all);
         }
         let (count, first) = (self.each.len(), self.preferred.load(Ordering::Relaxed));
-        let (sender, answers) = mpsc::sync_channel(count);
-        let early = (first..count).chain(0..first).filter_map(move |index| {
+        let (sender, answers) = mpsc::sync_channel(2 * count);
+        let start = move |index: usize, size, timeout| {
             let (agent, server, sender) = (agent.clone(), self.each[index].clone(), sender.clone());
-            let ask = move || _ = sender.send((index, probe(&agent, &server, timeout)));
-            thread::Builder::new().spawn(ask).ok()
-        });
-        let early = early.filter_map(|_| answers.recv_timeout(ATTEMPT_DELAY).ok());
-        let mut failures = Vec::new();
-        let mut judge = |(index, answer): (usize, Result<(), ureq::Error>)| {
+            let ask = move || _ = sender.send((index, probe(&agent, &server, size, timeout)));
+            thread::Builder::new().spawn(ask).is_ok()
+        };
+        let failures = RefCell::new(Vec::new());
+        let judge = |(index, answer): (usize, Result<(), ureq::Error>)| {
             let Err(cause) = answer else { return Some(index) };
-            failures.push(TransportError {
-                cause,
-                server: self.each[index].clone(),
-                changes: false,
-            });
+            let server = self.each[index].clone();
+            failures.borrow_mut().push(TransportError { cause, server, changes: false });
             None
         };
-        // The end of this statement drops the sender, so the channel ends with the last probe.
-        let winner = { early }.find_map(&mut judge);
+        let next_within = |time| answers.recv_timeout(time).ok();
+        let order = (first..count).chain(0..first);
+        let race = |size, timeout| {
+            let has_failed =
+                |index: usize| failures.borrow().iter().any(|it| it.server == self.each[index]);
+            let started = order.clone().filter(|&it| !has_failed(it) && start(it, size, timeout));
+            started.filter_map(|_| next_within(ATTEMPT_DELAY)).find_map(judge)
+        };
+        let half_time = Instant::now() + timeout / 2;
+        let winner = race(ProbeSize::Large, timeout)
+            .or_else(|| {
+                let is_open = || failures.borrow().len() < count;
+                let left = || half_time.saturating_duration_since(Instant::now());
+                iter::from_fn(|| is_open().then(left).and_then(next_within)).find_map(judge)
+            })
+            // This machine's own link may drop large packets. Small requests still work then.
+            .or_else(|| race(ProbeSize::Small, timeout / 2));
+        // This drops the sender, so the channel ends with the last probe.
+        drop(start);
         match winner.or_else(|| answers.iter().find_map(judge)) {
             Some(index) => {
                 self.preferred.store(index, Ordering::Relaxed);
                 Ok(&self.each[index])
             }
-            None => Err(Error::Transport(Box::new(self.summarize(failures)))),
+            None => Err(Error::Transport(Box::new(self.summarize(failures.into_inner())))),
         }
     }
 
@@ -83,8 +110,19 @@ impl Choice {
 }
 
 /// The probe has no token, so a proxy may refuse it. That still shows that the server runs.
-fn probe(agent: &Agent, server: &Server, timeout: Duration) -> Result<(), ureq::Error> {
-    let request = agent.get(format!("{server}/readyz")).config().timeout_global(Some(timeout));
+fn probe(
+    agent: &Agent,
+    server: &Server,
+    size: ProbeSize,
+    timeout: Duration,
+) -> Result<(), ureq::Error> {
+    let mut request = agent.get(format!("{server}/readyz"));
+    if size == ProbeSize::Large {
+        for _ in 0..PADDING_LINES {
+            request = request.header(PADDING_HEADER, "0".repeat(PADDING_BYTES / PADDING_LINES));
+        }
+    }
+    let request = request.config().timeout_global(Some(timeout));
     let mut response = request.build().call()?;
     // The request can reuse the connection only after the whole body.
     response.body_mut().read_to_vec()?;

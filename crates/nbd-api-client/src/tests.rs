@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use nbd_testkit::{ScriptedReply as Reply, ScriptedServer, free_port};
+use nbd_testkit::{Fault, Network, ScriptedReply as Reply, ScriptedServer, free_port};
 use serde_json::{Value, json};
 
 use crate::{Client, Error, ListScope, Url};
@@ -121,6 +121,37 @@ fn a_change_goes_only_to_the_first_server_that_is_ready() {
     client(&list).delete(&volumes()).unwrap();
     assert!(ready.requests()[1].starts_with("DELETE "));
     assert!(stopping.requests().iter().all(|request| request.starts_with("GET /readyz ")));
+}
+
+/// The address of `port` behind a link that drops large packets.
+fn behind_small_mtu(port: u16) -> (Network, String) {
+    let network = Network::new(&[free_port(), port]);
+    network.set_between(0, 1, Fault::HoldLarge);
+    let url = format!("http://127.0.0.1:{}", network.port(0, 1));
+    (network, url)
+}
+
+#[test]
+fn a_server_whose_link_drops_large_packets_is_not_chosen() {
+    let large = "x".repeat(4000);
+    let start = || ScriptedServer::start([Reply::new(200, ""), Reply::new(200, &large)]);
+    let (cut_off, good) = (start(), start());
+    let (_network, url) =
+        behind_small_mtu(cut_off.url.rsplit_once(':').unwrap().1.parse().unwrap());
+    assert_eq!(client(&format!("{url},{}", good.url)).get(&volumes()).unwrap().text, large);
+    assert_eq!(cut_off.requests(), [""; 0]);
+}
+
+#[test]
+fn small_requests_work_if_all_links_drop_large_packets() {
+    // A scripted server would wait for the large probe, and accept no other connection.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let (_network, url) = behind_small_mtu(listener.local_addr().unwrap().port());
+    runtime
+        .spawn(axum::serve(listener, axum::Router::new().fallback(async || "small")).into_future());
+    let list = format!("{url},127.0.0.1:{}", free_port());
+    assert_eq!(client(&list).get(&volumes()).unwrap().text, "small");
 }
 
 #[test]

@@ -18,11 +18,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
 
 use crate::telemetry::PrometheusHandle;
+
+/// With this request header, `/readyz` appends [`PADDING_BYTES`] spaces to its answer. The client
+/// thus learns whether large packets reach it.
+pub const PADDING_HEADER: &str = "cinderblock-padding";
+
+/// More than a jumbo frame holds.
+pub const PADDING_BYTES: usize = 9 << 10;
 
 /// Whether the process can serve. Clones share their state.
 #[derive(Debug, Clone)]
@@ -128,7 +135,15 @@ pub fn probes(readiness: Readiness, metrics: PrometheusHandle) -> Router {
         .route("/metrics", get(render).with_state(metrics))
 }
 
-async fn ready(State(readiness): State<Readiness>) -> (StatusCode, String) {
+async fn ready(State(readiness): State<Readiness>, headers: HeaderMap) -> (StatusCode, String) {
+    let (status, mut text) = readiness_answer(&readiness);
+    if headers.contains_key(PADDING_HEADER) {
+        text.push_str(&" ".repeat(PADDING_BYTES));
+    }
+    (status, text)
+}
+
+fn readiness_answer(readiness: &Readiness) -> (StatusCode, String) {
     if readiness.is_draining() {
         return (StatusCode::SERVICE_UNAVAILABLE, "draining\n".to_owned());
     }
@@ -154,6 +169,17 @@ pub fn metrics_text(metrics: &PrometheusHandle) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_answer_is_padded_only_on_request() {
+        let (readiness, []) = Readiness::new([]);
+        let mut headers = HeaderMap::new();
+        assert_eq!(ready(State(readiness.clone()), headers.clone()).await.1, "ready\n");
+        headers.insert(PADDING_HEADER, 0.into());
+        let (status, text) = ready(State(readiness), headers).await;
+        assert_eq!((status, text.trim_end()), (StatusCode::OK, "ready"));
+        assert!(text.len() > PADDING_BYTES);
+    }
 
     #[test]
     fn ready_once_every_condition_is_met() {
