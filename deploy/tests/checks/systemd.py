@@ -26,6 +26,10 @@ def check_systemd(_arguments: argparse.Namespace) -> None:
             if "\nProcSubset=pid" in text:
                 hidden = system_proc_files(unit)
                 assert not hidden, f"{unit.name}: ProcSubset hides {sorted(hidden)}"
+            if "/nbd-replica\n" in text:
+                assert re.search(r"^SystemCallFilter=[^~\n]*\bcachestat\b", text, re.MULTILINE), (
+                    f"{unit.name}: a node needs the system call cachestat"
+                )
             name = unit.name.replace("@.", "@nbd-1-1.")
             (pathlib.Path(temporary) / name).write_text(text)
         for program in PROGRAMS:
@@ -43,6 +47,8 @@ def check_systemd(_arguments: argparse.Namespace) -> None:
         )
         # Ignore errors in the machine's other units.
         ours = [line for line in (result.stdout + result.stderr).splitlines() if "nbd-" in line]
+        # With an old libseccomp, systemd warns about this call and applies the rest of the filter.
+        ours = [line for line in ours if not line.endswith("ignoring: cachestat")]
         assert not ours, "\n".join(ours)
     print(f"{len(units)} units are valid")
 
