@@ -43,7 +43,7 @@ use crate::disk::failure::Failure;
 use crate::disk::log_thread::{LogHandle, LogJob};
 use crate::disk::space::NodeSpace;
 use crate::disk::space::keeper::SpaceKeeper;
-use crate::disk::space::shares::unclaimed_share;
+use crate::disk::space::shares::unclaimed_slots;
 use crate::group::clock;
 use crate::group::disk_reads::DiskReadWatch;
 use crate::group::fetch::LogFetcher;
@@ -300,8 +300,8 @@ impl GroupTask {
             ControlEvent::Message(bytes) => self.step(ReplicaEvent::Message(bytes)),
             ControlEvent::Traces(notes) => self.trace.on_notes(notes),
             ControlEvent::Space { from, report } => {
-                let bytes = unclaimed_share(&report).saturating_mul(CHUNK_BYTES);
-                self.parts.replica.set_free_bytes(from, bytes);
+                let bytes = unclaimed_slots(&report).saturating_mul(CHUNK_BYTES);
+                self.parts.replica.set_shared_free_bytes(from, bytes, report.shards);
                 self.space.on_report(from, *report, &self.handle)
             }
             ControlEvent::SpaceRecounted(recount) => self.space.on_recount(*recount),

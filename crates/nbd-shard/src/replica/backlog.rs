@@ -141,8 +141,15 @@ impl<R> ShardReplica<R> {
 
     /// Records how much space another member has for new data of this shard.
     pub fn set_free_bytes(&mut self, peer: ReplicaId, bytes: u64) {
-        // The margin is for the entries that no checkpoint has measured yet.
-        self.backlog.free_bytes.insert(peer, bytes.saturating_sub(self.retention_bytes));
+        self.set_shared_free_bytes(peer, bytes, 1);
+    }
+
+    /// Records how much space another member has for new data of all its `shards`. They can replay
+    /// at the same time, so each gets an equal part.
+    pub fn set_shared_free_bytes(&mut self, peer: ReplicaId, bytes: u64, shards: u32) {
+        // The margin is for the entries that no checkpoint has measured yet, in the shared log.
+        let usable = bytes.saturating_sub(self.retention_bytes);
+        self.backlog.free_bytes.insert(peer, usable / u64::from(shards.max(1)));
     }
 
     /// Handles a tick. The log can turn over between two updates of the retention.

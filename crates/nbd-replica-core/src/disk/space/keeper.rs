@@ -180,7 +180,9 @@ impl SpaceKeeper {
         self.sent.insert(to, SentReport { tick: self.ticks, trims_only, question, shares });
         let answer = if answers { self.answer.take() } else { None };
         let report = answer.unwrap_or_else(|| self.node.report(&self.reader, applied, 0));
-        Some(SpaceReport { question, confirmed_share, ..self.within_share(report) })
+        let report = self.within_share(report);
+        let shards = self.node.shares.replay_divisor(self.reader.shard()).unwrap_or(report.shards);
+        Some(SpaceReport { question, confirmed_share, shards, ..report })
     }
 
     /// The result of a recount may be older than the last change of the share.

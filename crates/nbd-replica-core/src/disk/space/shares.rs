@@ -61,11 +61,9 @@ pub(super) fn offered_slots(report: &SpaceReport, free: u64) -> u64 {
     }
 }
 
-/// The slots that one shard may still fill at the sender of `report`. The shards of a node that
-/// returns replay at the same time, so none can count on all free space.
-pub(crate) fn unclaimed_share(report: &SpaceReport) -> u64 {
-    let free = report.file_slots.saturating_add(report.disk_slots);
-    offered_slots(report, free.saturating_sub(report.claimed_slots))
+/// The slots that the replays of all shards together may fill at the sender of `report`.
+pub(crate) const fn unclaimed_slots(report: &SpaceReport) -> u64 {
+    report.file_slots.saturating_add(report.disk_slots).saturating_sub(report.claimed_slots)
 }
 
 impl SpaceShares {
@@ -122,6 +120,14 @@ impl SpaceShares {
         self.0.lock().get(&shard).map(|share| share.offer).unwrap_or_default()
     }
 
+    /// The number of replicas, which all may replay at once and so get equal parts for that.
+    /// `None` for a leader of an earlier release, which would take that part as its offer.
+    pub(super) fn replay_divisor(&self, shard: ShardId) -> Option<u32> {
+        let shares = self.0.lock();
+        shares.get(&shard).filter(|share| !share.has_old_leader)?;
+        u32::try_from(shares.len()).ok()
+    }
+
     /// Whether other replicas still hold space that is due to `shard`.
     pub(super) fn is_growing(&self, shard: ShardId) -> bool {
         self.0.lock().get(&shard).is_some_and(|share| share.offer.parts < share.due)
@@ -159,12 +165,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replay_gets_its_share_of_the_unclaimed_slots() {
-        let (file_slots, disk_slots, claimed_slots) = (100, 900, 200);
-        let old =
-            SpaceReport { file_slots, disk_slots, claimed_slots, shards: 2, ..<_>::default() };
-        let new = SpaceReport { share: Some(WHOLE / 4), ..old };
-        assert_eq!([unclaimed_share(&old), unclaimed_share(&new)], [400, 200]);
+    fn a_demand_leaves_the_shares_for_replays_equal() {
+        let shards = [0, 1, 2, 3].map(ShardId);
+        let shares = SpaceShares::new(shards.into_iter());
+        shards.into_iter().for_each(|shard| shares.add(shard));
+        shares.demand(shards[0], Instant::now());
+        assert_eq!(shards.map(|shard| shares.replay_divisor(shard)), [Some(4); 4]);
+        shares.set_old_leader(shards[1], true);
+        assert_eq!(shares.replay_divisor(shards[1]), None);
     }
 
     #[test]

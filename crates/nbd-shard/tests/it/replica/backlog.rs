@@ -204,6 +204,15 @@ fn a_member_without_space_for_the_new_data_gets_a_resync() {
     shard.assert_needs_resync();
 }
 
+// Bug: the margin was taken from the part of each shard, and left nothing of it.
+#[test]
+fn many_shards_share_one_margin_for_their_replays() {
+    let mut shard = Shard::with_backlog();
+    shard.cluster.nodes[0].replica.set_shared_free_bytes(ReplicaId::new(3).unwrap(), 2 * MIB, 16);
+    shard.checkpoint();
+    shard.assert_replays(2);
+}
+
 #[test]
 fn a_stalled_replay_ends_the_backlog_like_an_absence() {
     let mut shard = Shard::with_backlog();
