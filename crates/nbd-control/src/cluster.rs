@@ -21,6 +21,7 @@ mod splits;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use nbd_map::{MapFollower, StartContacts};
@@ -46,6 +47,8 @@ struct Inner {
     shard_count: ShardCountCheck,
     id_search: IdSearch,
     start_contacts: StartContacts,
+    /// Whether this process has had a current map since its start.
+    had_current_map: Arc<AtomicBool>,
     /// A leaf lock, never held across I/O.
     discovered: Mutex<HashMap<ShardId, ShardContacts>>,
     /// A leaf lock.
@@ -80,6 +83,7 @@ impl Cluster {
             shard_count,
             id_search,
             start_contacts: StartContacts::default(),
+            had_current_map: Arc::default(),
             discovered,
             sightings,
         };
@@ -90,6 +94,7 @@ impl Cluster {
     pub(crate) fn maps(&self) -> MapFollower {
         MapFollower::new(self.inner.live.clone(), self.id_search().cluster().clone())
             .through(self.inner.channels.clone())
+            .noting_current(Arc::clone(&self.inner.had_current_map))
     }
 
     pub(crate) fn start_contacts(&self) -> &StartContacts {

@@ -21,6 +21,9 @@ pub(crate) const DETAIL_CHARS_MAX: usize = 10_000;
 /// The most characters of a request that an audit line or an error about one field repeats.
 pub(crate) const QUOTE_CHARS_MAX: usize = 1024;
 
+/// After this time, a change stops asking for the first current map. Its own deadline comes on top.
+pub(crate) const FIRST_MAP_WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// Default number of items per page.
 pub const PAGE_DEFAULT: u32 = 100;
 /// Maximum number of items per page. The replicas have the same limit.

@@ -21,6 +21,7 @@ use nbd_service::tasks::TaskSet;
 use nbd_service::tls::Tls;
 use rand::seq::IndexedRandom as _;
 use tokio::time::sleep;
+use tonic::Code;
 use tracing::{debug, info};
 
 pub use self::contacts::StartContacts;
@@ -37,6 +38,15 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// A cluster of an earlier release is asked at this interval forever.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// The best answer of the nodes to a request for the map.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Answer {
+    Missing,
+    /// No node that has answered knows a leader of shard 0, so their maps may be old.
+    Stored,
+    Current,
+}
+
 /// Brings the maps of a process's own cluster into its configuration.
 #[derive(Debug, Clone)]
 pub struct MapFollower {
@@ -46,18 +56,26 @@ pub struct MapFollower {
     shared: Option<Channels>,
     /// `None` unless the process is a node.
     node: Option<Arc<OwnNode>>,
+    /// See [`Self::noting_current`].
+    was_current: Option<Arc<AtomicBool>>,
 }
 
 impl MapFollower {
     #[must_use]
     pub const fn new(live: LiveCluster, cluster: KnownCluster) -> Self {
-        Self { live, cluster, shared: None, node: None }
+        Self { live, cluster, shared: None, node: None, was_current: None }
     }
 
     /// Uses the connections that the process keeps to the nodes anyway.
     #[must_use]
     pub fn through(self, channels: Channels) -> Self {
         Self { shared: Some(channels), ..self }
+    }
+
+    /// Sets `flag` once [`Self::follow`] has caught up with a node that knows a leader of shard 0.
+    #[must_use]
+    pub fn noting_current(self, flag: Arc<AtomicBool>) -> Self {
+        Self { was_current: Some(flag), ..self }
     }
 
     /// Takes `map` if it belongs to this cluster, and is the newest.
@@ -89,32 +107,44 @@ impl MapFollower {
     #[must_use]
     pub fn ask_all(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.ask(self.cluster.security().connect_timeout(), |_| false).await;
+            self.ask(self.cluster.security().connect_timeout(), false).await;
         })
     }
 
-    /// Like [`Self::ask_all`], but ends with the answer of a node that knows a leader of shard 0.
-    /// Returns whether any node has answered within `timeout`.
-    async fn ask_for_current(&self, timeout: Duration) -> bool {
-        self.ask(timeout, |reply| reply.is_current).await
-    }
-
-    async fn ask(&self, timeout: Duration, is_enough: fn(&v1::GetMapReply) -> bool) -> bool {
-        let (channels, mut calls) = (self.channels(), TaskSet::new());
-        for (node, address) in self.nodes() {
+    /// Takes the newest map of the nodes that answer within `timeout`. With `ends_early`, a
+    /// majority is enough if it has a current node. That node alone may not have caught up yet.
+    async fn ask(&self, timeout: Duration, ends_early: bool) -> Answer {
+        let (channels, mut calls, nodes) = (self.channels(), TaskSet::new(), self.nodes());
+        let majority = nodes.len() / 2 + 1;
+        for (node, address) in nodes {
             let call = get_map(&channels, &address, self.request(false), timeout);
-            calls.spawn(async move { call.await.ok().filter(|it| it.node == node.as_str()) });
+            calls.spawn(async move {
+                call.await.map(|reply| Some(reply).filter(|it| it.node == node.as_str()))
+            });
         }
-        let (mut replies, mut is_answered) = (Vec::new(), false);
+        let (mut replies, mut answer, mut taken) = (Vec::new(), Answer::Missing, 0);
         while let Some(reply) = calls.join_next().await {
-            let reply = reply.ok().flatten();
-            is_answered |= reply.is_some();
-            replies.extend(reply.filter(|it| !it.cluster_id.is_empty()));
-            if let Some(reply) = replies.pop_if(|_| self.cluster.id().is_some()) {
-                self.take(&reply);
-                if is_enough(&reply) {
-                    return true;
+            let reply = match reply {
+                Ok(Ok(Some(reply))) if !reply.cluster_id.is_empty() => reply,
+                Ok(Err(status)) if status.code() != Code::Unimplemented => continue,
+                Ok(Ok(None)) | Err(_) => continue,
+                // A node without a map counts only while nothing shows that the cluster has one.
+                Ok(_) => {
+                    if self.live.map().is_none() {
+                        answer = answer.max(Answer::Stored);
+                    }
+                    continue;
                 }
+            };
+            answer = answer.max(if reply.is_current { Answer::Current } else { Answer::Stored });
+            if self.cluster.id().is_none() {
+                replies.push(reply);
+                continue;
+            }
+            self.take(&reply);
+            taken += 1;
+            if ends_early && answer == Answer::Current && taken >= majority {
+                break;
             }
         }
         for reply in &replies {
@@ -123,7 +153,7 @@ impl MapFollower {
                 self.take(reply);
             }
         }
-        is_answered
+        answer
     }
 
     /// Waits at most `time` until all running nodes have the map `version`.
@@ -203,6 +233,12 @@ impl MapFollower {
         match get_map(channels, address, self.request(true), timeout).await {
             Ok(reply) => {
                 self.take(&reply);
+                if let Some(flag) = &self.was_current
+                    && reply.is_current
+                    && reply.map.is_empty()
+                {
+                    flag.store(true, Ordering::Release);
+                }
                 reply.is_current && (reply.map.is_empty() || self.live.map_version() > before)
             }
             Err(status) => {

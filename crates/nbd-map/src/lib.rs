@@ -18,7 +18,7 @@ use nbd_rpc::v1::map_client::MapClient;
 use nbd_rpc::{BoxFuture, Channels, v1};
 use tonic::Status;
 
-pub use self::follower::{MapFollower, StartContacts, WAIT_MAX};
+pub use self::follower::{Answer, MapFollower, StartContacts, WAIT_MAX};
 pub use self::join::{Found, JOIN_TIMEOUT, Join, JoinError, JoinFlags};
 pub use self::saved::SavedMap;
 

@@ -1,13 +1,15 @@
 //! Reads this process's copy of the cluster map, which needs no leader.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use nbd_map::Answer;
 use nbd_model::{ClusterMap, ShardId};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{CallError, Cluster};
-use crate::limits::HEDGE_DELAY;
+use crate::limits::{FIRST_MAP_WAIT_MAX, HEDGE_DELAY};
 
 /// Its leader changes the map, and runs the planner.
 pub(crate) const MAP_SHARD: ShardId = ShardId(0);
@@ -20,6 +22,29 @@ impl Cluster {
     /// The map, unless placement is manual.
     pub(crate) fn followed_map(&self) -> Option<Arc<ClusterMap>> {
         self.map().filter(|map| map.placement.follows_map())
+    }
+
+    /// Waits until this process knows who has access. Its saved map and its files can be old.
+    ///
+    /// Once it has had a current map, it asks nobody. Until then, the nodes must give the answer
+    /// `needed`.
+    pub(crate) async fn await_access(&self, needed: Answer) -> Result<(), CallError> {
+        let end = Instant::now() + self.deadline().min(FIRST_MAP_WAIT_MAX);
+        let uses_files = || self.map().is_some_and(|map| map.access.is_none());
+        while !self.inner.had_current_map.load(Ordering::Acquire) && !uses_files() {
+            let answer = self.maps().refresh_access().await;
+            let has_record = self.map().is_some_and(|map| map.access.is_some());
+            if answer >= needed || (answer == Answer::Stored && !has_record) {
+                break;
+            }
+            if Instant::now() >= end {
+                let reason = "this control API has had no current cluster map since its start, so \
+                              it cannot check the caller: start the nodes, and try again";
+                return Err(CallError::Unavailable { shard: MAP_SHARD, reason: reason.to_owned() });
+            }
+            sleep(HEDGE_DELAY).await;
+        }
+        Ok(())
     }
 
     /// Waits until the copy has a change, so that the caller's next request sees it.

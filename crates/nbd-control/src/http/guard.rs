@@ -12,7 +12,8 @@ use axum::response::{IntoResponse, Response};
 use nbd_access::Principal;
 use nbd_api::{FieldProblem, ProblemType};
 use nbd_console::{assets, link};
-use nbd_service::http::{ClientAddress, Encrypted};
+use nbd_map::Answer;
+use nbd_service::http::{ClientAddress, Encrypted, PeerCertificate};
 use nbd_service::panics::contained;
 use nbd_service::tasks;
 use nbd_service::tls::RENEWAL_PATH;
@@ -52,6 +53,10 @@ const ENROL_PATH: &str = "/api/v1/enrol";
 
 /// The bodies for these routes have secrets, which must not reach the audit log.
 const SECRET_ROUTES: [&str; 2] = ["/api/v1/receivers", "/api/v1/repositories"];
+
+/// Changes below these paths of the API and the console work without a leader of shard 0.
+const LEADERLESS_PATHS: [&str; 7] =
+    ["volumes", "deleted-volumes", "snapshot", "sessions", "clients", "shards", "cluster/restart"];
 
 /// The access class of a path. Unlisted paths are guarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,6 +142,32 @@ fn check_shard_count(api: &Api, class: PathClass) -> Result<(), ErrorResponse> {
     }
 }
 
+/// What a process that has just started must hear from the nodes before it admits a change.
+fn needed_answer(path: &str) -> Answer {
+    let rest = path.strip_prefix("/api/v1/").or_else(|| path.strip_prefix("/console/"));
+    if rest.is_some_and(|rest| LEADERLESS_PATHS.iter().any(|it| rest.starts_with(it))) {
+        Answer::Stored
+    } else {
+        Answer::Current
+    }
+}
+
+/// Delays a change until the process knows who has access. Otherwise a revoked caller could be
+/// admitted now, and its change would run once the nodes are back.
+async fn await_access(
+    api: &Api,
+    needed: Answer,
+    peer: Option<PeerCertificate>,
+) -> Result<(), ErrorResponse> {
+    let Some(tls) = &api.tls else { return Ok(()) };
+    api.cluster.await_access(needed).await?;
+    if peer.is_some_and(|peer| tls.is_revoked(&peer.0)) {
+        let detail = "the certificate is revoked: ask an admin for a new invitation";
+        return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
+    }
+    Ok(())
+}
+
 /// Authorizes, runs, logs and counts a request. A change completes and is logged even if its client
 /// disconnects.
 pub(crate) async fn guard(
@@ -166,6 +197,14 @@ pub(crate) async fn guard(
     {
         tls.wait_while_held().await;
     }
+    let is_change = is_mutating(&method);
+    let is_own = request.extensions().get::<OwnCaller>().is_some();
+    let mut checked = Ok(());
+    // The wait can change who the caller is, so the result of this authentication is not kept.
+    if class == PathClass::Guarded && is_change && !is_own && api.authenticate(&request).is_ok() {
+        let (needed, peer) = (needed_answer(request.uri().path()), request.extensions().get());
+        checked = await_access(&api, needed, peer.cloned()).await;
+    }
     let who = match class {
         PathClass::Guarded => api.authenticate(&request).or_else(|refusal| {
             let known = certificate(&request).filter(|it| it.role != nbd_tls::Role::None);
@@ -189,7 +228,8 @@ pub(crate) async fn guard(
             .check_host(class, &request)
             .and_then(|()| authorize(&method, request.headers(), who.as_ref()))
             .and_then(|()| route.as_ref().map_or(Ok(()), |it| scope::check_route(&caller, it)))
-            .and_then(|()| check_shard_count(&api, class)),
+            .and_then(|()| check_shard_count(&api, class))
+            .and(checked),
         Err(failure) => Err(failure.clone()),
     };
     let (who, has_project) = (caller.to_string(), caller.project.is_some());
@@ -197,7 +237,6 @@ pub(crate) async fn guard(
         request.extensions_mut().insert(caller);
     }
     let route = route.unwrap_or_else(|| "none".to_owned());
-    let is_change = is_mutating(&method);
     let refusal = admitted.as_ref().err().filter(|_| api.uses_tokens());
     let challenge = challenge(request.headers(), refusal);
     let record = RequestRecord {
@@ -439,6 +478,16 @@ mod tests {
         assert_eq!(PathClass::of("/"), PathClass::Reference, "leads there");
         for path in ["/api/v1/volumes", "/healthy", "/docsx", "/metrics/", "/new"] {
             assert_eq!(PathClass::of(path), PathClass::Guarded, "{path}");
+        }
+    }
+
+    #[test]
+    fn only_changes_that_work_without_shard_0_accept_a_stored_map() {
+        for path in ["/api/v1/volumes", "/api/v1/shards/0/give-up", "/api/v1/snapshot-groups"] {
+            assert_eq!(needed_answer(path), Answer::Stored, "{path}");
+        }
+        for path in ["/api/v1/tokens", "/api/v1/invitations", "/console/access", "/new"] {
+            assert_eq!(needed_answer(path), Answer::Current, "{path}");
         }
     }
 

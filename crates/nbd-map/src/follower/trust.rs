@@ -7,12 +7,13 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use nbd_api::enrolment::Trust;
+use nbd_rpc::BoxFuture;
 use nbd_service::tls::{HeldClients, Tls, Unstored};
 use nbd_service::workers::run_blocking;
 use tokio::time::timeout;
 use tracing::{error, info};
 
-use super::{MapFollower, PAUSE_MAX};
+use super::{Answer, MapFollower, PAUSE_MAX};
 
 /// Also mends files that somebody has overwritten with an old copy.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,6 +31,17 @@ impl MapFollower {
         }
     }
 
+    /// Puts the tokens and revocations of the newest map into effect that a node sends within 2 s.
+    #[must_use]
+    pub fn refresh_access(&self) -> BoxFuture<'_, Answer> {
+        Box::pin(async move {
+            let answer = self.ask(HOLD_MAX, true).await;
+            // Another task may have taken the map, and not yet its revocations.
+            self.load_revocations();
+            answer
+        })
+    }
+
     /// Asks for the map before it lets clients in, until this process has had contact with a node.
     pub(super) async fn check_first_clients(
         &self,
@@ -39,7 +51,7 @@ impl MapFollower {
         let Some(mut held) = held else { return };
         while is_lost() {
             if timeout(PAUSE_MAX, held.arrived()).await.is_ok() {
-                if self.ask_for_current(HOLD_MAX).await {
+                if self.refresh_access().await != Answer::Missing {
                     return;
                 }
                 held.release();

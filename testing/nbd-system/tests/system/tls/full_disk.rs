@@ -9,6 +9,7 @@ mod long {
     use std::thread;
     use std::time::Duration;
 
+    use nbd_testkit::process::{Signal, send_signal, stop};
     use nbd_testkit::{Target, nbdctl, tools, wait_for, wait_until};
     use nbd_tls::Tls;
     use serde_json::Value;
@@ -25,7 +26,7 @@ mod long {
     /// The `--dir` of the machine `c` is on `disk`, and its data is elsewhere.
     struct Site {
         a: Machine,
-        _b: Machine,
+        b: Machine,
         c: Machine,
         disk: SmallDisk,
         root: TempDir,
@@ -82,6 +83,60 @@ mod long {
         assert!(site.stored().iter().all(|tls| tls.is_revoked(&revoked)));
     }
 
+    // Bug: the old files admitted a change, which then waited for a leader and succeeded.
+    #[test]
+    fn revoked_admins_change_nothing_through_a_machine_that_starts_before_all_nodes() {
+        let Some(mut site) = Site::start() else { return };
+        let [ann, kept] = ["ann", "kept"].map(|name| site.join("admin", name).dir.join("tls"));
+        let token = site.a.run(&["token", "create", "admin", "script"]).trim().to_owned();
+        let trust = site.root.path().join("trust");
+        fs::create_dir(&trust).unwrap();
+        fs::copy(ann.join("ca-cert.pem"), trust.join("ca-cert.pem")).unwrap();
+        let api = site.c.api;
+        let by_token = |mut command: Command| {
+            command.env("NBDCTL_TOKEN", &token);
+            command
+        };
+        wait_until("the token", || succeeds(by_token(invite(api, &trust))));
+        site.disk.fill();
+        site.a.run(&["ca", "revoke", "ann"]);
+        site.a.run(&["token", "rm", "script"]);
+        for machine in [&mut site.a, &mut site.b, &mut site.c] {
+            machine.kill();
+        }
+
+        site.c.boot();
+        let is_node = |pid: &u32| {
+            let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            words.split('\0').any(|word| word.ends_with("nbd-replica"))
+        };
+        let node = wait_for("the node", || {
+            site.c.pids().into_iter().find(is_node).ok_or_else(|| site.c.errors())
+        });
+        stop(node);
+        wait_until("a read without nodes", || succeeds(call(api, &kept, &["token", "list"])));
+        let changes = [
+            call(api, &ann, &["volume", "create", "by-ann", "--size=1MiB"]),
+            by_token(call(api, &trust, &["token", "create", "admin", "by-script"])),
+            by_token(invite(api, &trust)),
+        ];
+        let outcomes = thread::scope(|scope| {
+            let threads = changes.map(|change| scope.spawn(|| succeeds(change)));
+            // Longer than a client is held, and shorter than a change waits for a leader.
+            thread::sleep(Duration::from_secs(3));
+            send_signal(node, Signal::CONT);
+            site.a.boot();
+            site.b.boot();
+            threads.map(|thread| thread.join().unwrap())
+        });
+        assert_eq!(outcomes, [false; 3]);
+        wait_until("the valid admin", || succeeds(invite(api, &kept)));
+        site.a.wait_until_serving();
+        site.a.wait_for_three_copies();
+        assert!(!site.a.run(&["volume", "list"]).contains("by-ann"));
+        assert!(!site.a.run(&["token", "list"]).contains("by-script"));
+    }
+
     #[test]
     fn a_change_of_the_ca_waits_for_a_full_root_disk_and_revocations_go_on() {
         let Some(site) = Site::start() else { return };
@@ -122,7 +177,7 @@ mod long {
             c.start_with(&["join", &a.token(), &flag("data-dir", &root.path().join("data"))]);
             a.wait_for_three_copies();
             a.run(&["volume", "create", "vol1", "--size=1MiB"]);
-            Some(Self { a, _b: b, c, disk, root })
+            Some(Self { a, b, c, disk, root })
         }
 
         fn join(&self, kind: &str, name: &str) -> Client {
@@ -167,8 +222,12 @@ mod long {
 
     /// Asks one control API for an invitation, which leads to the CA's key.
     fn invite(api: u16, tls: &Path) -> Command {
+        call(api, tls, &["invite", "machine"])
+    }
+
+    fn call(api: u16, tls: &Path, arguments: &[&str]) -> Command {
         let mut command = nbdctl();
-        command.args(["invite", "machine", &flag("tls", tls)]);
+        command.args(arguments).arg(flag("tls", tls));
         command.arg(format!("--server=https://127.0.0.1:{api}"));
         command
     }
