@@ -82,6 +82,7 @@ mod message_flags;
 mod pending_appends;
 mod proposals;
 mod reads;
+mod sync_time;
 
 pub use codec::sender_of;
 pub use config::{GroupConfig, ReadMode, RecoveredGroup};

@@ -77,6 +77,13 @@ pub const CAMPAIGN_APPENDS_MAX: usize = 16;
 /// this much faster than a voter soon elect a leader without it.
 pub const VOTE_WAIT_SYNCS_MAX: u64 = 4;
 
+/// A leader waits this many of its own syncs for another disk. The target of a transfer stores the
+/// last entries and then its vote, and each can wait for an earlier write.
+pub const PATIENCE_SYNCS: u64 = 4;
+
+/// The limit of that wait: 10 s. No write is accepted during a transfer.
+pub const PATIENCE_TICKS_MAX: u64 = 400;
+
 /// Election timeouts without a commit after which a leader verifies its uncommitted entries.
 pub const DAMAGE_CHECK_ELECTIONS: u64 = 3;
 

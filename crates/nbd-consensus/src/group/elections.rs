@@ -27,7 +27,13 @@ impl Group {
         if self.is_leader() {
             self.mark_recent_peers_active();
             self.track_advances();
+            let target = self.raw.raft.lead_transferee;
             self.raw.tick();
+            // raft-rs gives up a transfer after an election timeout. New entries would then make
+            // the target lose the election that it has begun, which still deposes this leader.
+            if self.is_leader() && self.ticks < self.transfer_until {
+                self.raw.raft.lead_transferee = target;
+            }
             // Drop the heartbeats of raft-rs. `tick_heartbeat` sends heartbeats with a round id
             // instead.
             self.raw.raft.msgs.retain(|message| message.msg_type != MessageType::MsgHeartbeat);
@@ -167,7 +173,11 @@ impl Group {
         if !self.is_leader() {
             return;
         }
+        let before = self.raw.raft.lead_transferee;
         self.raw.transfer_leader(to.get());
+        if self.raw.raft.lead_transferee != before {
+            self.transfer_until = self.ticks + self.disk_timeout();
+        }
         if self.raw.raft.lead_transferee.is_some() {
             self.lease.give_up();
         }
@@ -261,10 +271,15 @@ impl Group {
 
     /// Whether the peer responded within the last election timeout, and its disk keeps up.
     pub(super) fn is_active(&self, peer: ReplicaId) -> bool {
-        let last_contact = self.active.get(&peer);
-        last_contact.is_some_and(|last_contact| {
-            self.ticks - last_contact <= u64::from(self.config.election_ticks)
-        })
+        let within =
+            |tick: Option<&u64>, limit| tick.is_some_and(|tick| self.ticks - tick <= limit);
+        within(self.last_contact.get(&peer), u64::from(self.config.election_ticks))
+            && within(self.active.get(&peer), self.disk_timeout())
+    }
+
+    /// Ticks for a response that waits for a peer's disk.
+    fn disk_timeout(&self) -> u64 {
+        u64::from(self.config.election_ticks) + self.sync_time.patience()
     }
 
     /// Periodically repeats snapshot offers to followers that have not caught up.

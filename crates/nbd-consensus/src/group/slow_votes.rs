@@ -53,6 +53,7 @@ impl Group {
     pub(super) fn persisted(&mut self, number: ReadyNumber) {
         let through = self.pending_appends.persisted(number);
         self.raw.on_persist_ready(through);
+        self.sync_time.persisted(self.ticks);
         let wait = &mut self.vote_wait;
         if let Some(since) =
             wait.storing_since.take_if(|_| !self.pending_appends.vote_outstanding())

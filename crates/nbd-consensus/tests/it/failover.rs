@@ -75,6 +75,31 @@ fn slow_disks_elect_a_leader_in_one_term() {
     }
 }
 
+// Bug: the leader took writes again while the target stored its vote, so the target lost.
+#[test]
+fn a_transfer_between_slow_disks_succeeds_beside_a_writer() {
+    const SYNC_TICKS: usize = 20;
+    let mut cluster = Cluster::new(3, 1, |_| ());
+    cluster.step(0, Input::Campaign);
+    cluster.run(2);
+    let term = cluster.group(0).status().term;
+    for tick in 1..=12 * SYNC_TICKS {
+        cluster.advance(TICK);
+        cluster.propose(0, 1);
+        for at in (0..3).filter(|at| tick % SYNC_TICKS == 5 * at) {
+            while cluster.persist(at) || cluster.apply(at) {}
+        }
+        while cluster.deliver(false) {}
+        if (3 * SYNC_TICKS..=4 * SYNC_TICKS).contains(&tick) {
+            assert!(cluster.group(0).status().peers.iter().all(|peer| peer.active), "{tick}");
+        }
+        if tick == 4 * SYNC_TICKS {
+            cluster.step(0, Input::TransferLeader(cluster.id(2)));
+        }
+    }
+    assert_eq!((cluster.leader(), cluster.group(2).status().term.0), (Some(2), term.0 + 1));
+}
+
 #[test]
 fn a_rival_that_receives_nothing_prevents_only_one_campaign() {
     let mut cluster = Cluster::new(3, 1, |_| ());
