@@ -1,8 +1,6 @@
 //! Reports this load balancer to the nodes of shard 0, where the control API finds it.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use nbd_front::Finder;
@@ -14,7 +12,7 @@ use nbd_rpc::v1::tls_reports_client::TlsReportsClient;
 use nbd_rpc::{Channels, KnownCluster, reason, v1};
 use nbd_service::LiveCluster;
 use nbd_service::tasks::TaskSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -23,9 +21,9 @@ use crate::config::{Config, host_name};
 /// How long a stop waits for the last report. A frozen node must not delay a restart for long.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The load balancer reports that it follows no node after this many rounds of answered reports. A
-/// watch needs up to a second to open again.
-const UNFOLLOWED_ROUNDS_MIN: u32 = 3;
+/// The load balancer reports that it follows no node after this time. A watch needs up to a second
+/// to open again.
+const UNFOLLOWED_MIN: Duration = Duration::from_secs(3);
 
 pub(crate) struct Reporter {
     /// The fields that never change.
@@ -37,8 +35,8 @@ pub(crate) struct Reporter {
     channels: Channels,
     contacts: StartContacts,
     finder: Finder,
-    /// The rounds in which a node has answered the report, since a watch was last open.
-    unfollowed_rounds: Arc<AtomicU32>,
+    /// When a watch was last open, or else the start.
+    followed_at: Instant,
 }
 
 impl Reporter {
@@ -58,7 +56,7 @@ impl Reporter {
             channels: finder.links().channels().clone(),
             contacts,
             finder: finder.clone(),
-            unfollowed_rounds: Arc::default(),
+            followed_at: Instant::now(),
         }
     }
 
@@ -68,13 +66,13 @@ impl Reporter {
 
     /// Reports until `stop`. A drain already announces the stop, because a supervisor may kill the
     /// process before the drain ends.
-    pub(crate) async fn run(self, draining: CancellationToken, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, draining: CancellationToken, stop: CancellationToken) {
         draining.run_until_cancelled(self.repeat(false)).await;
         stop.run_until_cancelled(self.repeat(true)).await;
         _ = timeout(LAST_REPORT_TIMEOUT, self.send(true).join_all()).await;
     }
 
-    async fn repeat(&self, is_stopping: bool) {
+    async fn repeat(&mut self, is_stopping: bool) {
         loop {
             // Dropping the set ends the calls that have no answer by the next round.
             let _calls = self.send(is_stopping);
@@ -82,20 +80,19 @@ impl Reporter {
         }
     }
 
-    fn links(&self) -> v1::BalancerLinks {
+    fn links(&mut self) -> v1::BalancerLinks {
         if self.finder.reaches_a_node() {
-            self.unfollowed_rounds.store(0, Ordering::Relaxed);
+            self.followed_at = Instant::now();
         }
         let mut leaders = self.finder.statuses().filter_map(|it| it.borrow().route.leader.clone());
         let detoured = leaders.find(|leader| leader.forwarded);
         v1::BalancerLinks {
-            follows_no_node: self.unfollowed_rounds.load(Ordering::Relaxed)
-                >= UNFOLLOWED_ROUNDS_MIN,
+            follows_no_node: self.followed_at.elapsed() >= UNFOLLOWED_MIN,
             detoured_node: detoured.map(|leader| leader.node.to_string()).unwrap_or_default(),
         }
     }
 
-    fn send(&self, is_stopping: bool) -> TaskSet<()> {
+    fn send(&mut self, is_stopping: bool) -> TaskSet<()> {
         let tls = self.cluster.security().status();
         let has_stale_contacts = self.contacts.are_stale();
         let config = self.live.current();
@@ -110,18 +107,14 @@ impl Reporter {
             ..self.report.clone()
         });
         let request = v1::ReportTlsRequest { cluster: self.cluster.peer_label(), balancer };
-        let round = self.unfollowed_rounds.load(Ordering::Relaxed).saturating_add(1);
         let mut calls = TaskSet::new();
         for node in config.replicas(ShardId(0)).iter().filter_map(|name| config.node(name)) {
             let address = node.addresses.grpc.to_string();
             let Ok(channel) = self.channels.to(None, &address) else { continue };
-            let (request, rounds) = (request.clone(), Arc::clone(&self.unfollowed_rounds));
+            let request = request.clone();
             calls.spawn(async move {
-                match TlsReportsClient::new(channel).report_tls(request).await {
-                    Ok(_) => rounds.store(round, Ordering::Relaxed),
-                    Err(status) => {
-                        debug!(address, why = reason(&status), "report to a node failed")
-                    }
+                if let Err(status) = TlsReportsClient::new(channel).report_tls(request).await {
+                    debug!(address, why = reason(&status), "report to a node failed");
                 }
             });
         }

@@ -69,6 +69,9 @@ fn merge(reported: Vec<KnownBalancer>) -> Vec<KnownBalancer> {
         if process.version.is_empty() {
             (process.version, process.machine_address) = (report.version, report.machine_address);
         }
+        if report.silent_ms < process.silent_ms {
+            process.links = report.links;
+        }
         process.is_stopping |= report.is_stopping;
         process.silent_ms = process.silent_ms.min(report.silent_ms);
         process.known_ms = process.known_ms.max(report.known_ms);

@@ -59,6 +59,12 @@ impl Overview {
         } else {
             String::new()
         };
+        let mut configured = self.configured.get(&shard).into_iter().flatten();
+        if configured.any(|node| self.loses_large_packets(node)) {
+            return "nodes run, but links to them drop large packets, so this control API may not \
+                    see the leader: correct the MTU, and run `nbdctl health` on another machine"
+                .to_owned();
+        }
         if down.is_empty() {
             return format!(
                 "all configured nodes run: check their logs and the network between \
@@ -93,11 +99,17 @@ impl Overview {
             })
     }
 
-    /// The configured nodes of `shard` that do not answer.
+    /// The configured nodes of `shard` that do not answer, and are not known to run.
     pub(super) fn down_nodes(&self, shard: ShardId) -> Vec<&str> {
         let configured = self.configured.get(&shard).into_iter().flatten().map(String::as_str);
         let is_down = |name: &&str| self.nodes.get(*name).is_some_and(|node| node.answer.is_err());
-        configured.filter(is_down).collect()
+        configured.filter(is_down).filter(|node| !self.loses_large_packets(node)).collect()
+    }
+
+    /// Whether another node gets only small packets through to `node`, which thus runs.
+    fn loses_large_packets(&self, node: &str) -> bool {
+        let facts = self.reports().filter_map(|(_, reply)| reply.facts.as_ref());
+        facts.flat_map(|it| &it.broken_links).any(|it| it.drops_large_packets && it.peer == node)
     }
 }
 

@@ -18,7 +18,11 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         warnings.extend(links.filter_map(|link| judge(overview, node, link)));
     }
     warnings.sort_by(|a, b| (&a.node, &a.peer).cmp(&(&b.node, &b.peer)));
-    warnings.extend(overview.running_balancers().iter().filter_map(judge_balancer));
+    // A load balancer needs a moment to follow nodes that have just started.
+    let facts = overview.reports().filter_map(|(_, reply)| reply.facts.as_ref());
+    if facts.map(|it| it.uptime_ms).min() >= Some(PEER_UPTIME_MS_MIN) {
+        warnings.extend(overview.running_balancers().iter().filter_map(judge_balancer));
+    }
     warnings
 }
 
@@ -97,6 +101,11 @@ mod tests {
         overview.nodes.get_mut("n2").unwrap().answer = Err("no answer".to_owned());
         let warning = overview.warnings().remove(0);
         assert_eq!((warning.peer.as_deref(), warning.advice.as_str()), (Some("n2"), CHECK_MTU));
+        // The control API may be the one behind the link, so it must not advise a recovery.
+        let shard = nbd_model::ShardId(0);
+        overview.configured.insert(shard, vec!["n1".to_owned(), "n2".to_owned()]);
+        assert_eq!(overview.missing_majority(shard), None);
+        assert!(overview.advice_without_majority(shard).starts_with("nodes run, but links"));
     }
 
     #[test]
