@@ -1,6 +1,8 @@
 //! The CAs and revocations that the cluster distributes, while they are not in the files.
 
-use tokio::sync::{mpsc, oneshot};
+use std::sync::Arc;
+
+use tokio::sync::{Notify, watch};
 
 use crate::Tls;
 use crate::files::Files;
@@ -19,12 +21,16 @@ pub enum Unstored {
 /// Delays new clients, until it releases them or is dropped. See [`Tls::hold_clients`].
 #[derive(Debug)]
 pub struct HeldClients {
-    arrivals: mpsc::UnboundedReceiver<Held>,
-    first: Option<Held>,
+    arrival: Arc<Notify>,
+    release: watch::Sender<()>,
 }
 
-/// A client goes on when this is dropped.
-type Held = oneshot::Sender<()>;
+/// The clients' side of [`HeldClients`]. They go on when `release` changes or closes.
+#[derive(Debug, Clone)]
+struct Hold {
+    arrival: Arc<Notify>,
+    release: watch::Receiver<()>,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Distributed {
@@ -32,7 +38,7 @@ pub(crate) struct Distributed {
     store_error: Option<String>,
     /// The last argument of [`Tls::load_revocations`]. Most maps repeat it.
     lists: String,
-    holder: Option<mpsc::UnboundedSender<Held>>,
+    hold: Option<Hold>,
 }
 
 impl Tls {
@@ -66,37 +72,30 @@ impl Tls {
     /// Makes the handshakes of clients and admins wait, so that the caller can fetch revocations.
     #[must_use]
     pub fn hold_clients(&self) -> HeldClients {
-        let (holder, arrivals) = mpsc::unbounded_channel();
-        self.distributed().holder = Some(holder);
-        HeldClients { arrivals, first: None }
+        let held = HeldClients { arrival: Arc::default(), release: watch::Sender::new(()) };
+        let (arrival, release) = (Arc::clone(&held.arrival), held.release.subscribe());
+        self.distributed().hold = Some(Hold { arrival, release });
+        held
     }
 
     /// Waits as a new client must, while [`HeldClients`] exists.
     pub async fn wait_while_held(&self) {
-        let (held, released) = oneshot::channel();
-        let is_held = self.distributed().holder.as_ref().is_some_and(|it| it.send(held).is_ok());
-        if is_held {
-            let _ = released.await;
-        }
+        let Some(Hold { arrival, mut release }) = self.distributed().hold.clone() else { return };
+        release.mark_unchanged();
+        arrival.notify_one();
+        let _ = release.changed().await;
     }
 }
 
 impl HeldClients {
     /// Ends once a client waits. Cancel safe.
-    pub async fn arrived(&mut self) {
-        if self.first.is_none() {
-            self.first = self.arrivals.recv().await;
-        }
-        if self.first.is_none() {
-            // Another holder has taken over.
-            std::future::pending().await
-        }
+    pub async fn arrived(&self) {
+        self.arrival.notified().await;
     }
 
     /// Lets the waiting clients go on. Later ones wait again.
-    pub fn release(&mut self) {
-        self.first = None;
-        while self.arrivals.try_recv().is_ok() {}
+    pub fn release(&self) {
+        self.release.send_replace(());
     }
 }
 

@@ -48,7 +48,7 @@ impl MapFollower {
         held: Option<HeldClients>,
         is_lost: impl Fn() -> bool,
     ) {
-        let Some(mut held) = held else { return };
+        let Some(held) = held else { return };
         while is_lost() {
             if timeout(PAUSE_MAX, held.arrived()).await.is_ok() {
                 if self.refresh_access().await != Answer::Missing {
