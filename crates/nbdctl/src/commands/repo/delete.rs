@@ -111,7 +111,7 @@ impl PruneArgs {
         let (repository, volumes) = self.selection.open_with(false).await?;
         let named = self.job.clone().map(JobFilter::Named);
         let mut options = PruneOptions {
-            job: named.or(self.unknown_job.then_some(JobFilter::Unknown)),
+            job: named.or_else(|| self.unknown_job.then_some(JobFilter::Unknown)),
             by_job: self.no_job.then_some(false),
             cluster: self.cluster_id.clone(),
             dry_run: self.dry_run,

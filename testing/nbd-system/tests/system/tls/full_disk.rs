@@ -205,7 +205,7 @@ mod long {
                 wait_for("the warnings about the disk", || {
                     let output = machine.nbdctl(&["health", "--json"]).output().unwrap();
                     let health: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-                    let all = health["warnings"].as_array().ok_or(format!("{output:?}"))?;
+                    let all = health["warnings"].as_array().ok_or_else(|| format!("{output:?}"))?;
                     let found = Vec::from_iter(
                         all.iter().filter(|it| it["kind"].to_string().contains("revocations_")),
                     );
