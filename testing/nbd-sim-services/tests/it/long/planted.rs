@@ -35,7 +35,7 @@ macro_rules! cases {
 
 cases! {
     abandoned_relay_delivers: ("outage", "cut-off-balancer"), 1, "not linearizable";
-    attach_timeout_fixed: ("incident", "slow-election"), 1, "slow disks must serve";
+    attach_timeout_fixed: ("incident", "slow-election"), 5, "slow disks must serve";
     bad_sector_is_fatal: ("damage", "bad-sector"), 29, "input/output error";
     copies_forgotten: ("life", "old-majority"), 1, "health says ok, but";
     dead_learners_kept: ("incident", "many-new-disks"), 1, "must join with its new disk";

@@ -55,7 +55,7 @@ cases! {
         lease_overlong: "leases", 2;
         log_freed_before_sync: "log", 5;
         log_not_kept_for_resync: "steady", 1;
-        log_queue_unbounded: "queues", 7;
+        log_queue_unbounded: "queues", 303;
         log_slot_overwritten: "direct", 13;
         lost_block_stops_resync: "losses", 7;
         misread_log_cut: "misreads", 4;
