@@ -61,6 +61,13 @@ impl Group {
             },
         };
         let checked = guard.check(&message, |id| raft.prs().get(id).is_some());
+        // Only another history has a second leader in this term. If this replica fell silent for
+        // it, its own history could lose the majority that it needs to give the replica a new id.
+        let is_second_leader = message.term == raft.term
+            && ![raft::INVALID_ID, message.from].contains(&raft.leader_id);
+        if is_second_leader && matches!(checked, Err(MessageError::CommitBeyondLog { .. })) {
+            return Ok(());
+        }
         if let Err(MessageError::CommitBeyondLog { only_other_voter: Some(_), .. }) = checked {
             // The caller now trusts only this voter. The copy may list others that no longer exist.
             self.copied_log = None;

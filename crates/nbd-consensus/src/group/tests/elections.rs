@@ -92,6 +92,17 @@ fn a_late_vote_counts_only_while_the_election_is_undecided() {
     assert_eq!(group.status().role, Role::PreCandidate, "another replica has won");
 }
 
+// Bug: the leader of a lost history silenced a voter of the new one, and the shard stayed down.
+#[test]
+fn only_the_leader_of_its_term_can_tell_a_replica_that_it_has_lost_entries() {
+    let mut group = replica(|_| ());
+    deliver(&mut group, &message(MessageType::MsgHeartbeat, 2, 1));
+    let ahead = |from| Message { commit: 9, ..message(MessageType::MsgHeartbeat, from, 1) };
+    assert!(deliver(&mut group, &ahead(3)).refused.is_none());
+    assert_eq!(group.status().leader, ReplicaId::new(2));
+    assert!(deliver(&mut group, &ahead(2)).refused.is_some());
+}
+
 #[test]
 fn a_former_leader_gives_no_vote_while_a_front_end_shares_its_lease() {
     let (mut group, end) = (replica(|_| ()), Timestamp(100));
