@@ -351,11 +351,12 @@ impl LaneTask {
         let events = &self.shared.events;
         let lost = match down {
             DownReason::Lost(_) | DownReason::ControlLaneLost => {
-                if self.lane == Lane::Control {
-                    self.peer.control_lost.notify_waiters();
-                }
                 if matches!(down, DownReason::Lost(_)) {
                     events.connection_lost(&self.peer.name);
+                }
+                // Only now, because the bulk lane reports from another thread.
+                if self.lane == Lane::Control {
+                    self.peer.control_lost.notify_waiters();
                 }
                 self.shared.book.read().members(&self.peer.name)
             }

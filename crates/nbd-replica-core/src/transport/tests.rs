@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use nbd_model::FormatLevel;
 use tokio::net::TcpListener;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
+use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 use super::*;
@@ -70,7 +72,12 @@ impl PeerEvents for Recorder {
         self.record(Event::Newcomer { peer, node: node.clone(), directory });
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the caller must stall while other tasks run")]
     fn connection_lost(&self, node: &NodeName) {
+        // The other lane gets the time to report out of order, as on a busy machine.
+        if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+            block_in_place(|| std::thread::sleep(Duration::from_millis(20)));
+        }
         self.record(Event::Lost(node.clone()));
     }
 
