@@ -12,8 +12,9 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{iter, thread};
 
+use nbd_net::PADDING_BYTES;
 use nbd_net::connect::ATTEMPT_DELAY;
-use nbd_service::health::{PADDING_BYTES, PADDING_HEADER};
+use nbd_service::health::PADDING_HEADER;
 use ureq::Agent;
 
 use crate::{Error, Server, TransportError};

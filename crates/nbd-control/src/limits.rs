@@ -141,8 +141,6 @@ pub const SLOW_TOTAL_MS_MIN: u64 = 5000;
 /// Older writes do not count, so that the warning also ends on an idle node.
 pub const SLOW_AGE_MS_MAX: u64 = 60_000;
 
-/// The read of one block is slow if it takes this long. A healthy hard disk needs a tenth of this.
-pub const SLOW_READ_MS: u64 = 100;
 /// A disk is slow after this many slow reads in a row. They span more time than a usual checkpoint.
 pub const SLOW_READS_MIN: usize = 5;
 

@@ -27,3 +27,7 @@ pub use connect::{AddressCheck, Connector, RevalidatingConnection};
 pub use listen::{canonical, listen};
 pub use pauses::{PAUSE_MIN, Pauses, has_just_paused, pauses, since_boot};
 pub use peer_watch::{PeerWatch, SILENCE_MAX, peer_answers, set_options};
+
+/// Size of the padding that tests whether a link passes large packets. It fills the largest jumbo
+/// frame.
+pub const PADDING_BYTES: usize = 9216;

@@ -9,6 +9,7 @@ use metrics::gauge;
 use nbd_log::log::SegmentPool;
 use nbd_replica_core::disk::write_times::{WriteTimes, millis};
 use nbd_replica_core::transport::TransportHandle;
+use nbd_rpc::limits::SLOW_READ_MS;
 use nbd_rpc::v1;
 use nbd_service::health::metrics_text;
 use nbd_service::recent_log;
@@ -26,9 +27,6 @@ const GAUGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A probe read that has run this long counts as hung.
 const STALLED_READ: Duration = Duration::from_millis(500);
-
-/// A healthy hard disk needs a tenth of this time for a probe read.
-const SLOW_READ_MS: u64 = 100;
 
 /// Fewer slow reads in a row than a health warning needs, because a node loses little by them.
 const SLOW_READS_MIN: usize = 2;

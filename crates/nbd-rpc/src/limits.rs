@@ -56,8 +56,9 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// [`KEEPALIVE_INTERVAL`], this detects a network partition or a frozen peer within 2 s.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Size of the [padding](crate::padding()). It fills the largest jumbo frame.
-pub const PADDING_BYTES: usize = 9216;
+/// A node's probe read of one block is slow if it takes this long. A healthy hard disk needs a
+/// tenth of this.
+pub const SLOW_READ_MS: u64 = 100;
 
 /// Idle time after which a server sends an HTTP/2 ping. It can be long, because the server only
 /// needs to free memory. Clients detect failures themselves.

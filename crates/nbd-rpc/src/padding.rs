@@ -7,9 +7,8 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use nbd_net::PADDING_BYTES;
 use nbd_planted::{Fault, is_planted};
-
-use crate::limits::PADDING_BYTES;
 
 /// Returns [`PADDING_BYTES`] bytes that a tunnel cannot compress.
 #[must_use]

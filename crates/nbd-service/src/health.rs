@@ -21,15 +21,13 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use nbd_net::PADDING_BYTES;
 
 use crate::telemetry::PrometheusHandle;
 
 /// With this request header, `/readyz` appends [`PADDING_BYTES`] spaces to its answer. The client
 /// thus learns whether large packets reach it.
 pub const PADDING_HEADER: &str = "cinderblock-padding";
-
-/// More than a jumbo frame holds.
-pub const PADDING_BYTES: usize = 9 << 10;
 
 /// Whether the process can serve. Clones share their state.
 #[derive(Debug, Clone)]

@@ -2,12 +2,13 @@
 
 use nbd_api::HealthWarning;
 use nbd_copy::human;
+use nbd_rpc::limits::SLOW_READ_MS;
 use nbd_rpc::v1;
 
 use super::{Overview, duration, warning};
 use crate::limits::{
-    CHECKPOINT_BYTES_MIN, HUNG_WRITE_MS, SLOW_AGE_MS_MAX, SLOW_BYTES_PER_MS, SLOW_READ_MS,
-    SLOW_READS_MIN, SLOW_TOTAL_MS_MIN, SLOW_WRITE_MS, SLOW_WRITES_MIN, WRITABLE_PERCENT_MIN,
+    CHECKPOINT_BYTES_MIN, HUNG_WRITE_MS, SLOW_AGE_MS_MAX, SLOW_BYTES_PER_MS, SLOW_READS_MIN,
+    SLOW_TOTAL_MS_MIN, SLOW_WRITE_MS, SLOW_WRITES_MIN, WRITABLE_PERCENT_MIN,
 };
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
