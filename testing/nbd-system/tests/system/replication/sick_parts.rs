@@ -1,8 +1,9 @@
 //! A majority serves while disks are slow, or while a link drops large packets.
 
+use std::thread;
 use std::time::Duration;
 
-use nbd_testkit::{Fault, SlowDisk};
+use nbd_testkit::{Cluster, Fault, SlowDisk};
 
 use crate::control::api::{control, wait_for};
 use crate::replication::builder;
@@ -10,12 +11,18 @@ use crate::replication::builder;
 /// Longer than the longest election timeout.
 const SYNC: Duration = Duration::from_millis(700);
 
-/// Kills the leader while this many of its followers have slow disks.
-fn fail_over_with_slow_disks(count: usize) {
+/// Three nodes that serve, and the controls of their disks.
+fn cluster_with_disks() -> (Cluster, Vec<SlowDisk>) {
     let mut cluster = builder().prepare();
     let disks = Vec::from_iter((0..3).map(|at| SlowDisk::install(cluster.at_mut(at))));
     cluster.nodes().iter_mut().for_each(|node| node.spawn());
     cluster.wait_until_serving();
+    (cluster, disks)
+}
+
+/// Kills the leader while this many of its followers have slow disks.
+fn fail_over_with_slow_disks(count: usize) {
+    let (mut cluster, disks) = cluster_with_disks();
     let (leader, followers) = (cluster.wait_leader(), cluster.followers());
     let mut client = cluster.at(followers[0]).connect("volume").unwrap();
     followers[..count].iter().for_each(|at| disks[*at].delay_syncs(SYNC));
@@ -34,6 +41,30 @@ fn two_slow_disks_elect_a_leader() {
 #[test]
 fn a_fast_disk_is_elected_by_a_slow_one() {
     fail_over_with_slow_disks(1);
+}
+
+#[test]
+fn a_leader_is_drained_under_writes_while_all_disks_are_slow() {
+    let (cluster, disks) = cluster_with_disks();
+    let (control, leader) = (control(&cluster), cluster.wait_leader());
+    let mut client = cluster.at(cluster.followers()[0]).connect("volume").unwrap();
+    disks.iter().for_each(|disk| disk.delay_syncs(SYNC));
+    let name = cluster.at(leader).name();
+    let mut byte = 1;
+    client.write(0, &[byte; 4096]).unwrap();
+    thread::scope(|scope| {
+        let drain = scope.spawn(|| {
+            let drain = control.send("POST", &format!("/api/v1/nodes/{name}/drain"), &[], "");
+            let operation = drain.header("location").unwrap().strip_prefix("/api/v1/").unwrap();
+            wait_for(&control, operation, |operation| operation["state"] == "done");
+        });
+        while !drain.is_finished() {
+            byte += 1;
+            client.write(0, &[byte; 4096]).unwrap();
+        }
+    });
+    assert!(client.read(0, 4096).unwrap() == [byte; 4096]);
+    assert_ne!(cluster.wait_leader(), leader);
 }
 
 // Bug: heartbeats still passed, so the leader stayed, all writes hung, and health said "ok".
