@@ -412,7 +412,7 @@ impl CheckpointThread {
 
     fn fail_if_fatal(&self, error: &CheckpointError, action: &'static str) {
         if error.is_fatal() {
-            self.failure.set(format!("{action} failed: {error}"));
+            self.failure.set_error(&format!("{action} failed"), error);
         }
     }
 
@@ -486,7 +486,7 @@ impl CheckpointThread {
                 CheckpointResult::NoSpace
             }
             Err(error) => {
-                self.failure.set(format!("checkpoint failed: {error}"));
+                self.failure.set_error("checkpoint failed", &error);
                 CheckpointResult::Finished
             }
         }

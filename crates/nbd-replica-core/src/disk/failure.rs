@@ -6,6 +6,7 @@
 //! If the node has its own process, a panic ends the process at once ([`nbd_service::panics`]). If
 //! several services share a process, a panic becomes the failure of its service.
 
+use std::error::Error;
 use std::sync::Arc;
 
 use nbd_service::panics::PanicWatch;
@@ -36,6 +37,11 @@ impl Failure {
             *current = Some(reason);
             true
         });
+    }
+
+    /// Like [`Self::set`], for `error` with all its causes. `what` says what has failed.
+    pub fn set_error(&self, what: &str, error: &(dyn Error + 'static)) {
+        self.set(format!("{what}: {}", nbd_rpc::reason(error)));
     }
 
     /// Treats a panic in any thread or task of this service as a failure. Applies only if several
@@ -71,6 +77,15 @@ impl Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    // Bug: a node exited with "I/O on the data file failed", and nothing else.
+    #[test]
+    fn an_error_names_its_cause() {
+        let (failure, source) = (Failure::default(), std::io::Error::other("bad cable"));
+        failure.set_error("checkpoint failed", &nbd_store::CheckpointError::Data { source });
+        let expected = "checkpoint failed: I/O on the data file failed: bad cable";
+        assert_eq!(failure.reason().as_deref(), Some(expected));
+    }
 
     #[test]
     fn the_first_reason_stays() {

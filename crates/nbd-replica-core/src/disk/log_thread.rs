@@ -205,7 +205,7 @@ impl LogThread {
                 job = queue.recv() => break Some(job?),
             }
             if let Err(error) = self.writer.release_slots() {
-                self.failure.set(format!("cannot write the log: {error}"));
+                self.failure.set_error("cannot write the log", &error);
                 return None;
             }
         };
@@ -234,7 +234,7 @@ impl LogThread {
         batch.splice(..0, urgent);
         if !wrote {
             let copies = take_copies(&mut self.writer, batch)
-                .inspect_err(|error| self.failure.set(format!("cannot write the log: {error}")));
+                .inspect_err(|error| self.failure.set_error("cannot write the log", error));
             for job in copies.ok()? {
                 let _ = job.persisted.send(Persisted::relocation_dropped()).await;
             }
@@ -257,7 +257,7 @@ impl LogThread {
         let written = match write_prefix(&mut self.writer, append, jobs) {
             Ok(written) => written,
             Err(error) => {
-                self.failure.set(format!("cannot write the log: {error}"));
+                self.failure.set_error("cannot write the log", &error);
                 return None;
             }
         };

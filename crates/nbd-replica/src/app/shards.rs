@@ -168,7 +168,7 @@ impl ShardStarter {
             Ok(formation) => formation,
             Err(FormationError::Stopped) => return,
             Err(error) => {
-                self.failure.set(format!("cannot form shard {shard}: {error}"));
+                self.failure.set_error(&format!("cannot form shard {shard}"), &error);
                 return;
             }
         };
@@ -260,7 +260,7 @@ impl ShardStarter {
                     }
                 }
                 Err(JobError::Refused(error)) => {
-                    self.failure.set(format!("cannot empty shard {shard}: {error}"));
+                    self.failure.set_error(&format!("cannot empty shard {shard}"), &error);
                     return None;
                 }
             }

@@ -311,7 +311,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 }
                 Err(JobError::Refused(error)) => {
                     let shard = self.shard;
-                    self.parts.failure.set(format!("cannot install shard {shard}: {error}"));
+                    self.parts.failure.set_error(&format!("cannot install shard {shard}"), &error);
                     return ResyncResult::Stopped;
                 }
             }
