@@ -68,7 +68,7 @@ use std::sync::Arc;
 use nbd_log::io::Disk;
 use nbd_log::log::{HardStates, LogReader, SegmentPool};
 use nbd_model::limits::BLOCK_BYTES;
-use nbd_model::{FormatLevel, LogIndex, ShardId, VolumeId};
+use nbd_model::{EntryId, FormatLevel, LogIndex, ShardId, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
 
@@ -334,6 +334,12 @@ impl Checkpointer {
     #[must_use]
     pub fn dirty_log_bytes(&self) -> u64 {
         self.gauge.dirty_log_bytes()
+    }
+
+    /// The last flushed entry of `shard`, if the node has the shard.
+    #[must_use]
+    pub fn checkpointed(&self, shard: ShardId) -> Option<EntryId> {
+        self.records.get(&shard).map(|it| EntryId { index: it.applied, term: it.applied_term })
     }
 
     /// Whether a checkpoint is due; see [`CheckpointGauge::should_run`].

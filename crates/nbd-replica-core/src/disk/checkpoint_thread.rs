@@ -527,19 +527,13 @@ impl CheckpointThread {
     fn announce_with(&self, must_relocate: impl Fn(ShardId) -> bool) {
         for group in self.replicas.groups() {
             let shard = group.shard();
-            match group.reader().stored().snapshot() {
-                Ok(at) => {
-                    let first_kept = self.segments.first_kept(shard);
-                    group.checkpointed(Checkpointed {
-                        applied: at.applied,
-                        term: at.applied_term,
-                        first_kept: first_kept.unwrap_or_else(|| at.applied.next()),
-                        blocks_log: self.segments.is_blocked_by(shard) || must_relocate(shard),
-                    });
-                }
-                // The next checkpoint notifies the group again.
-                Err(error) => warn!(%shard, %error, "cannot look up the checkpoint"),
-            }
+            let Some(at) = self.checkpointer.checkpointed(shard) else { continue };
+            group.checkpointed(Checkpointed {
+                applied: at.index,
+                term: at.term,
+                first_kept: self.segments.first_kept(shard).unwrap_or_else(|| at.index.next()),
+                blocks_log: self.segments.is_blocked_by(shard) || must_relocate(shard),
+            });
         }
     }
 }
