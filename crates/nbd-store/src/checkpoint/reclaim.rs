@@ -20,7 +20,7 @@ use crate::chunk::database::MetadataError;
 use crate::limits::{PUNCHED_SLOTS_MAX, RETURNED_RUNS_MAX, RETURNED_SLOTS_MAX};
 
 impl Checkpointer {
-    /// The number of slots that the allocator counts as occupied. Scans the whole bitmap.
+    /// The number of slots that the allocator counts as occupied.
     #[must_use]
     pub fn used_slots(&self) -> u64 {
         self.slots.used()

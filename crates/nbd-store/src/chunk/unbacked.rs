@@ -19,6 +19,8 @@ use super::slots::{REGION_BYTES, REGION_SLOTS, REGION_WORDS, region_of};
 pub(super) struct Unbacked {
     /// One bit per slot. May be shorter than the data file.
     words: Vec<u64>,
+    /// The number of set bits. Counting them would take milliseconds on a large node.
+    count: u64,
     /// No slot below this one is unbacked.
     hint: u64,
     dirty: BTreeSet<u32>,
@@ -32,8 +34,8 @@ impl Unbacked {
         word.is_some_and(|word| word & (1 << (slot % 64)) != 0)
     }
 
-    pub(super) fn count(&self) -> u64 {
-        self.words.iter().map(|word| u64::from(word.count_ones())).sum()
+    pub(super) const fn count(&self) -> u64 {
+        self.count
     }
 
     /// Loads one word of a stored bitmap.
@@ -41,6 +43,7 @@ impl Unbacked {
         if word != 0 {
             self.words.resize(self.words.len().max(at + 1), 0);
             self.words[at] = word;
+            self.count += u64::from(word.count_ones());
             self.unpunched_from = Some(0);
         }
     }
@@ -50,6 +53,7 @@ impl Unbacked {
         let words = to_usize(slots.end.div_ceil(64));
         self.words.resize(self.words.len().max(words), 0);
         for slot in slots.clone() {
+            self.count += u64::from(!self.contains(slot));
             self.words[to_usize(slot / 64)] |= 1 << (slot % 64);
             self.dirty.insert(region_of(slot));
         }
@@ -59,6 +63,7 @@ impl Unbacked {
     /// Records that the slots have disk space again.
     pub(super) fn remove(&mut self, slots: &Range<u64>) {
         for slot in slots.clone() {
+            self.count -= u64::from(self.contains(slot));
             self.words[to_usize(slot / 64)] &= !(1 << (slot % 64));
             self.dirty.insert(region_of(slot));
         }
