@@ -31,9 +31,10 @@ pub struct Node {
     pub version: Option<String>,
     /// Start time of the process. Absent if the node is down.
     pub started: Option<Timestamp>,
-    /// Size of the file system with the node's data, in bytes. Absent if the node is down.
+    /// Size of the file system with the node's data, in bytes, up to the greatest size of a file.
+    /// Absent if the node is down.
     pub disk: Option<u64>,
-    /// Free space in the file system, in bytes. Absent if the node is down.
+    /// Free space within that size, in bytes. Absent if the node is down.
     pub disk_free: Option<u64>,
     /// Space available for new data, in bytes. Absent if the node is down.
     pub writable: Option<u64>,

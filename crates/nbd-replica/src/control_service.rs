@@ -647,6 +647,8 @@ impl Control for ControlService {
             }
             None => (disk.f_blocks.saturating_mul(disk.f_frsize), u64::MAX),
         };
+        let disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize).min(free_max);
+        let file = parts.meter.space.file_limit();
         let first = parts.shards.reader(FIRST_SHARD);
         let space = match with_space {
             true => {
@@ -660,13 +662,14 @@ impl Control for ControlService {
             version: nbd_service::version::as_word(),
             started_ms: parts.started_ms,
             facts: Some(parts.diagnostics.facts()),
-            disk_bytes,
+            disk_bytes: disk_bytes.min(file.bytes_max),
             disk_id: if parts.meter.capacity.is_some() { 0 } else { parts.disk_id },
             disk_encrypted: parts.disk_encrypted,
             requires_encrypted_disk: parts.diagnostics.config.requires_encrypted_disk,
             restart_instance: parts.restart_instance,
             machine_id: *crate::diagnostics::MACHINE_ID,
-            disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize).min(free_max),
+            disk_free_bytes: disk_free_bytes.min(file.unallocated_bytes),
+            is_limited_by_file_size: file.unallocated_bytes < disk_free_bytes,
             writable_bytes: parts.meter.space.available_bytes().min(free_max),
             has_spare_file: parts.meter.space.has_spare_file(),
             shards: parts.shards.all().iter().map(shard).collect(),

@@ -42,6 +42,7 @@ impl UsageMeter {
         let free = slots.file.saturating_add(slots.disk).saturating_mul(CHUNK_BYTES);
         let disk = slots.total.saturating_mul(CHUNK_BYTES).max(free);
         let capacity = self.capacity.map_or(disk, ByteSize::bytes);
+        let capacity = capacity.min(self.space.file_limit().bytes_max);
         Ok(Usage { capacity, free: free.min(capacity.saturating_sub(used)), replicas })
     }
 }

@@ -4675,10 +4675,10 @@ pub struct GetNodeReply {
     pub version: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub started_ms: u64,
-    /// Size of the file system that holds the data directory.
+    /// Size of the file system that holds the data directory, up to the greatest size of a file.
     #[prost(uint64, tag = "4")]
     pub disk_bytes: u64,
-    /// Free space in the file system of the data directory.
+    /// Free space in the file system of the data directory, as far as the data file can use it.
     #[prost(uint64, tag = "5")]
     pub disk_free_bytes: u64,
     /// Bytes of new data that fit before ENOSPC: free slots, plus space for the data file to grow.
@@ -4734,6 +4734,9 @@ pub struct GetNodeReply {
     /// The node runs with `--require-encrypted-disk`.
     #[prost(bool, tag = "55")]
     pub requires_encrypted_disk: bool,
+    /// The data file reaches its greatest size before the file system is full.
+    #[prost(bool, tag = "56")]
+    pub is_limited_by_file_size: bool,
     /// As `GetMapReply.instance`, if the node obeys orders to restart. Otherwise 0.
     #[prost(fixed64, tag = "60")]
     pub restart_instance: u64,

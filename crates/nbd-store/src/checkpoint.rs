@@ -286,7 +286,7 @@ impl Checkpointer {
             ..
         } = parts;
         let (dirty, space, log_bytes) = (parts.dirty, parts.space, parts.log_bytes);
-        space.set_free_slots(slots.free());
+        space.set_slots(&slots);
         space.set_reclaimable(!parts.reclaims.is_empty());
         if parts.references.values().any(|known| !known.references.is_empty()) {
             space.note_snapshots();
@@ -406,7 +406,7 @@ impl Checkpointer {
             self.preserved_counts = VersionCounts::default();
             self.batch.clear();
             // The data file may have grown. A second error must not hide the first.
-            _ = self.gauge.space.measure(self.slots.free());
+            _ = self.gauge.space.measure(&self.slots);
         }
         result
     }
@@ -737,7 +737,7 @@ impl Checkpointer {
             if any_cleared { Some(&cleared) } else { None };
         self.base.update_cache(progress.changed, dropped);
         // Account for the consumed space before the frozen chunks stop counting as pending.
-        self.gauge.space.measure(self.slots.free()).map_err(data_error)?;
+        self.gauge.space.measure(&self.slots).map_err(data_error)?;
         if is_last {
             for (shard, frozen) in &freeze.shards {
                 let done = shard.state.write().frozen.take();
@@ -753,7 +753,7 @@ impl Checkpointer {
     fn free_slots(&mut self, retired: Vec<Slot>) {
         self.gate.wait(self.replace_pins());
         self.slots.release(retired);
-        self.gauge.space.set_free_slots(self.slots.free());
+        self.gauge.space.set_slots(&self.slots);
     }
 }
 

@@ -448,11 +448,19 @@ impl LastCheckpoint {
             let data = disk.open(DATA_FILE, OpenMode::CreateOrOpen)?;
             data.wait_for_queued_writes()?;
             disk.sync_dir("")?;
-            let slots = data.len()? / CHUNK_BYTES;
-            Ok((data, slots))
+            let (len, bytes_max) = (data.len()?, disk.file_bytes_max(DATA_FILE)?);
+            if len > bytes_max {
+                // Even overwrites would fail beyond the limit, after their acknowledgement.
+                return Err(io::Error::other(format!(
+                    "it has {len} bytes, but this process may write only {bytes_max}: raise \
+                     `ulimit -f` or LimitFSIZE"
+                )));
+            }
+            Ok((data, len / CHUNK_BYTES, bytes_max))
         };
-        let (data, slots) = open_data().map_err(io_error("open the data file"))?;
-        let slots = database.slot_map(slots)?;
+        let (data, slots, bytes_max) = open_data().map_err(io_error("open the data file"))?;
+        let mut slots = database.slot_map(slots)?;
+        slots.limit_to(bytes_max / CHUNK_BYTES);
         let contents = database.contents(None)?;
         let found: BTreeSet<ShardId> = contents.shards.iter().map(|(id, _)| *id).collect();
         let deleted = database.deleted_shards()?;

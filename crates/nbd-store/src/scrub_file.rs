@@ -41,7 +41,7 @@ impl ScrubFile {
     /// An I/O error, or the disk is full.
     pub fn write(&self, position: Option<(ShardId, ChunkKey)>) -> io::Result<()> {
         // A write to a full copy-on-write file system would wait, and stop the scrub.
-        if self.space.status(0).disk == 0 {
+        if self.space.is_disk_full() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let Some((shard, (volume, chunk))) = position else {

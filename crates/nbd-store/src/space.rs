@@ -8,7 +8,8 @@
 //!   claimed = chunks in the overlays (each may need a slot) + reservations not yet applied
 //! ```
 //!
-//! Backlogs count as free disk space, because they shrink whenever the data file grows.
+//! Backlogs count as free disk space, because they shrink whenever the data file grows. Space that
+//! the data file cannot use, because the file system limits its length, does not count.
 //!
 //! `claimed` is an upper bound, because most changed chunks already have a slot. While `claimed`
 //! fits, a reservation takes a few atomic operations. Otherwise the mutation's chunks and the
@@ -29,9 +30,10 @@ use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use nbd_planted::{Fault, is_planted};
 
 use crate::backlog::BacklogPool;
+use crate::chunk::slots::SlotMap;
 use crate::limits::{
     BACKLOG_FREE_PERCENT, GROWTH_SLOTS, HOLE_ROWS_PER_SLOT, LOGS_PER_DISK, META_BYTES_PER_CHUNK,
-    META_HEADROOM_BYTES, META_HEADROOM_BYTES_MIN, REPLICAS_PER_DISK, SPARE_SLOTS,
+    META_HEADROOM_BYTES, META_HEADROOM_BYTES_MIN, REPLICAS_PER_DISK, SLOTS_MAX, SPARE_SLOTS,
 };
 
 /// The kind of a mutation, which determines the space that it needs.
@@ -85,16 +87,26 @@ pub struct ReservationTally {
 pub struct SpaceStatus {
     /// Free slots of the data file.
     pub file: u64,
-    /// Slots that fit in the free disk space. Other nodes on the same disk count this space too.
+    /// Slots that fit in the free disk space and in the data file. Other nodes on the same disk
+    /// count this space too.
     pub disk: u64,
     /// Slots by which the log may still grow into the free disk space. `disk` excludes them.
     pub log: u64,
-    /// The size of the file system, or 0 if it is unknown.
+    /// The size of the file system, or 0 if it is unknown. At most the largest data file.
     pub total: u64,
     /// Slots that are pending, reserved, or kept as spares.
     pub claimed: u64,
     /// Checkpoints lack space, and the rest of the log is kept for mutations that free space.
     pub trims_only: bool,
+}
+
+/// How large the file system lets the data file grow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileLimit {
+    /// The greatest size in bytes.
+    pub bytes_max: u64,
+    /// How many of these bytes have no disk space yet.
+    pub unallocated_bytes: u64,
 }
 
 /// Tracks the free and claimed space of a node. Sessions, shard writers and the checkpointer share
@@ -115,6 +127,10 @@ pub struct SpaceGauge {
     total_slots: AtomicU64,
     /// Slots that are free for the next checkpoint, or will be during it.
     free_slots: AtomicU64,
+    /// See [`SlotMap::len_max`].
+    slots_max: AtomicU64,
+    /// See [`SlotMap::allocatable`].
+    allocatable_slots: AtomicU64,
     /// The space that the spare file holds.
     spare_bytes: AtomicU64,
     /// Chunks in overlays, active and frozen.
@@ -254,6 +270,8 @@ impl SpaceGauge {
             disk_slots: AtomicU64::new(0),
             total_slots: AtomicU64::new(0),
             free_slots: AtomicU64::new(0),
+            slots_max: AtomicU64::new(SLOTS_MAX),
+            allocatable_slots: AtomicU64::new(SLOTS_MAX),
             spare_bytes: AtomicU64::new(0),
             pending: AtomicU64::new(0),
             reserved: AtomicU64::new(0),
@@ -423,12 +441,36 @@ impl SpaceGauge {
     pub fn status(&self, allocated: u64) -> SpaceStatus {
         SpaceStatus {
             file: self.free_slots.load(Ordering::Relaxed),
-            disk: self.disk_slots.load(Ordering::Relaxed),
+            disk: self.growth_slots(),
             log: self.segments.unreserved_bytes().div_ceil(CHUNK_BYTES),
-            total: self.total_slots.load(Ordering::Relaxed),
+            total: self
+                .total_slots
+                .load(Ordering::Relaxed)
+                .min(self.slots_max.load(Ordering::Relaxed)),
             claimed: self.claimed().saturating_sub(allocated) + SPARE_SLOTS,
             trims_only: self.keeps_log_for_trims(),
         }
+    }
+
+    /// How large the data file can grow, whatever the size of the disk.
+    #[must_use]
+    pub fn file_limit(&self) -> FileLimit {
+        FileLimit {
+            bytes_max: self.slots_max.load(Ordering::Relaxed) * CHUNK_BYTES,
+            unallocated_bytes: self.allocatable_slots.load(Ordering::Relaxed) * CHUNK_BYTES,
+        }
+    }
+
+    /// Whether the limit of the data file is so low that other nodes on the disk do not matter.
+    #[must_use]
+    pub fn is_far_below_disk(&self) -> bool {
+        self.allocatable_slots.load(Ordering::Relaxed) * REPLICAS_PER_DISK
+            < self.disk_slots.load(Ordering::Relaxed)
+    }
+
+    /// Whether only the reserve of the disk is left. The limit of the data file does not count.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.disk_slots.load(Ordering::Relaxed) == 0
     }
 
     /// Whether a deletion frees space even if other programs have filled the disk completely.
@@ -490,9 +532,12 @@ impl SpaceGauge {
     }
 
     fn usable(&self) -> u64 {
-        let slots =
-            self.free_slots.load(Ordering::Relaxed) + self.disk_slots.load(Ordering::Relaxed);
-        slots.saturating_sub(SPARE_SLOTS)
+        (self.free_slots.load(Ordering::Relaxed) + self.growth_slots()).saturating_sub(SPARE_SLOTS)
+    }
+
+    /// The slots for which the data file can still get disk space.
+    fn growth_slots(&self) -> u64 {
+        self.disk_slots.load(Ordering::Relaxed).min(self.allocatable_slots.load(Ordering::Relaxed))
     }
 
     /// Records that the number of chunks in a shard's overlays has changed.
@@ -540,16 +585,20 @@ impl SpaceGauge {
     }
 
     /// Updates the free disk space and the free slots after the data file's size may have changed.
-    pub(crate) fn measure(&self, free: u64) -> io::Result<()> {
+    pub(crate) fn measure(&self, slots: &SlotMap) -> io::Result<()> {
         // In this order, space that moved into the data file is briefly uncounted, but never
         // counted twice.
         self.refresh()?;
-        self.set_free_slots(free);
+        self.set_slots(slots);
         Ok(())
     }
 
-    /// Records the number of free slots in the data file.
-    pub(crate) fn set_free_slots(&self, free: u64) {
-        self.free_slots.store(free, Ordering::Relaxed);
+    /// Records the free slots of the data file, and how far it can grow.
+    pub(crate) fn set_slots(&self, slots: &SlotMap) {
+        self.slots_max.store(slots.len_max(), Ordering::Relaxed);
+        // In this order, no slot counts as both free and allocatable.
+        self.allocatable_slots.fetch_min(slots.allocatable(), Ordering::Relaxed);
+        self.free_slots.store(slots.free(), Ordering::Relaxed);
+        self.allocatable_slots.store(slots.allocatable(), Ordering::Relaxed);
     }
 }

@@ -49,6 +49,11 @@ pub trait Disk: Send + Sync + Debug + 'static {
         Ok(0)
     }
 
+    /// The greatest length that the file can have. On ext4, this is 16 TiB.
+    fn file_bytes_max(&self, _name: &str) -> io::Result<u64> {
+        Ok(u64::MAX)
+    }
+
     /// What tells the file from its copies. `None` if the disk does not record it.
     fn birth(&self, _name: &str) -> io::Result<Option<FileBirth>> {
         Ok(None)
@@ -162,11 +167,12 @@ pub fn is_unreadable(error: &io::Error) -> bool {
         && !is_planted(Fault::BadSectorIsFatal)
 }
 
-/// Whether an operation failed because the disk is full. Even an overwrite can fail this way,
-/// because copy-on-write file systems need new space for it.
+/// Whether an operation failed because the disk is full, or the file cannot be longer. Even an
+/// overwrite can fail this way, because copy-on-write file systems need new space for it.
 #[must_use]
 pub fn is_out_of_space(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded | FileTooLarge)
 }
 
 /// Panics unless a write is aligned for direct I/O. An unaligned buffer is a bug in the caller.

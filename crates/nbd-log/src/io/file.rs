@@ -14,12 +14,13 @@ use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 use super::aligned::AlignedBuf;
 use super::cached_reads::{CacheCheck, DiskLoad};
 use super::disk::{Disk, DiskFile, DiskLock, FileBirth, OpenMode, assert_aligned, assert_name};
-use super::file_system::FileSystem;
+use super::file_system::{FileSystem, file_bytes_max};
 use super::queue::WriteQueue;
 use crate::limits::{
     BLOCK_BYTES, FOLIO_BYTES_MAX, GATHER_BUFFERS_MAX, GATHER_BYTES_MAX, PARALLEL_WRITES_MIN,
     WRITES_IN_FLIGHT_MAX,
 };
+use crate::log::slots::DATA_FILE;
 
 /// A data directory on a real file system.
 ///
@@ -44,7 +45,13 @@ impl FileDisk {
         Ok(Self { dir: dir.to_owned(), direct, load })
     }
 
-    /// Logs the file system type, which affects the speed and safety of writes.
+    /// The greatest size of the data file, if the file system is larger than that.
+    pub fn data_limit(&self) -> io::Result<Option<u64>> {
+        let (limit, total) = (self.file_bytes_max(DATA_FILE)?, self.space_total()?);
+        Ok((limit < total).then_some(limit))
+    }
+
+    /// Logs the file system type, which affects the speed and safety of writes, and its limit.
     pub fn log_file_system(&self) -> io::Result<()> {
         let (path, file_system) = (self.dir.display(), FileSystem::of(&File::open(&self.dir)?)?);
         if file_system.honors_dsync() {
@@ -53,6 +60,13 @@ impl FileDisk {
             tracing::info!(
                 %path, %file_system,
                 "opened the data directory: each write needs fdatasync; ext4 and xfs are faster",
+            );
+        }
+        if let Some(bytes_max) = self.data_limit()? {
+            tracing::warn!(
+                %path, %file_system, bytes_max,
+                "the data file cannot grow as large as its file system: to use the rest of the \
+                 disk, put the data directory on XFS, and set no `ulimit -f`",
             );
         }
         Ok(())
@@ -139,6 +153,10 @@ impl Disk for FileDisk {
     fn space_total(&self) -> io::Result<u64> {
         let stat = retry_on_intr(|| rustix::fs::statvfs(&self.dir))?;
         Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
+    }
+
+    fn file_bytes_max(&self, name: &str) -> io::Result<u64> {
+        Ok(file_bytes_max(&File::open(self.resolve(name))?))
     }
 
     fn birth(&self, name: &str) -> io::Result<Option<FileBirth>> {

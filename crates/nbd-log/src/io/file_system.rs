@@ -1,10 +1,12 @@
-//! File system types, and which of them honor `RWF_DSYNC`.
+//! What differs between file systems: whether they honor `RWF_DSYNC`, and how long a file can be.
 
 use std::fmt;
 use std::fs::File;
 use std::io;
 
+use rustix::fs::SeekFrom;
 use rustix::io::retry_on_intr;
+use rustix::process::{Resource, getrlimit};
 
 const EXT4: i64 = 0xEF53;
 const XFS: i64 = 0x5846_5342;
@@ -50,6 +52,17 @@ impl FileSystem {
     }
 }
 
+/// The greatest length that the file system and the limits of this process allow for `file`.
+///
+/// No call reports the first of these. But the kernel refuses to seek past it, so this function
+/// searches for it, and moves the position of `file`.
+pub(super) fn file_bytes_max(file: &File) -> u64 {
+    let is_possible = |len: &u64| rustix::fs::seek(file, SeekFrom::Start(*len)).is_ok();
+    let add_bit = |len: u64, bit: u32| Some(len | 1 << bit).filter(is_possible).unwrap_or(len);
+    let of_file_system = (0..i64::BITS - 1).rev().fold(0, add_bit);
+    of_file_system.min(getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX))
+}
+
 impl fmt::Display for FileSystem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match NAMES.iter().find(|(number, _)| *number == self.0) {
@@ -74,6 +87,14 @@ mod tests {
         assert!(!FileSystem(0x1234).honors_dsync());
         assert_eq!(FileSystem(0x1234).to_string(), "0x1234");
         assert_eq!(FileSystem(0x6573_5546).to_string(), "fuse");
+    }
+
+    #[test]
+    fn a_file_can_reach_its_greatest_length_and_no_more() {
+        let file = tempfile::tempfile().unwrap();
+        let max = file_bytes_max(&file);
+        file.set_len(max).unwrap();
+        assert!(file.set_len(max + 1).is_err(), "{max}");
     }
 
     #[test]

@@ -49,6 +49,7 @@ struct DiskState {
     /// Once true, every operation fails.
     crashed: bool,
     capacity: Option<u64>,
+    file_bytes_max: u64,
     /// Names of the files that may grow beyond the capacity.
     exempt_files: BTreeSet<String>,
     copies_on_write: bool,
@@ -97,6 +98,7 @@ impl MemoryDisk {
             fail_sync_at: None,
             crashed: false,
             capacity,
+            file_bytes_max: u64::MAX,
             exempt_files: BTreeSet::new(),
             copies_on_write,
             punches_holes: true,
@@ -147,6 +149,11 @@ impl MemoryDisk {
     /// `StorageFull`.
     pub fn set_capacity(&self, bytes: u64) {
         self.shared.lock().capacity = Some(bytes);
+    }
+
+    /// Limits the length of each file. Writes and allocations beyond it fail with `FileTooLarge`.
+    pub fn set_file_bytes_max(&self, bytes: u64) {
+        self.shared.lock().file_bytes_max = bytes;
     }
 
     /// Lets the file `name` grow even if the disk is full. The file need not exist yet.
@@ -241,6 +248,7 @@ impl MemoryDisk {
         {
             let mut found = found.shared.lock();
             (found.punches_holes, found.on_wait) = (state.punches_holes, state.on_wait);
+            found.file_bytes_max = state.file_bytes_max;
             found.exempt_files.clone_from(&state.exempt_files);
         }
         found
@@ -306,6 +314,9 @@ impl DiskState {
 
     /// Fails if the disk lacks the space to allocate the range.
     fn check_space(&mut self, id: u64, offset: u64, len: u64) -> io::Result<()> {
+        if offset + len > self.file_bytes_max {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
         let Some(capacity) = self.capacity_for(id) else { return Ok(()) };
         let wanted = self.file(id).unallocated_bytes(offset, len);
         self.check_capacity(capacity, wanted)
@@ -402,6 +413,10 @@ impl Disk for MemoryDisk {
 
     fn space_total(&self) -> io::Result<u64> {
         self.run_nonblocking(|state| Ok(state.capacity.unwrap_or(0)))
+    }
+
+    fn file_bytes_max(&self, _name: &str) -> io::Result<u64> {
+        self.run_nonblocking(|state| Ok(state.file_bytes_max))
     }
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>> {

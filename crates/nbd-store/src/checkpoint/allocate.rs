@@ -199,7 +199,7 @@ impl Checkpointer {
         let slots = self.slots.without_space(max);
         let (offset, bytes) = (slots.start * CHUNK_BYTES, (slots.end - slots.start) * CHUNK_BYTES);
         let kept = META_HEADROOM_BYTES + self.segments.unreserved_bytes();
-        if self.disk.space_available().map_err(data_error)? < bytes + kept {
+        if slots.is_empty() || self.disk.space_available().map_err(data_error)? < bytes + kept {
             return Ok(false);
         }
         match self.base.data().allocate(offset, bytes) {

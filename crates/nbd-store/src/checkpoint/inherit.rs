@@ -91,7 +91,7 @@ impl Checkpointer {
         for slots in self.mark_unbacked(max.min(RETURNED_SLOTS_MAX))? {
             is_returned |= self.punch(slots)?;
         }
-        self.gauge.space.measure(self.slots.free()).map_err(data_error)?;
+        self.gauge.space.measure(&self.slots).map_err(data_error)?;
         Ok(is_returned)
     }
 

@@ -33,7 +33,7 @@ impl Checkpointer {
         let has_evicted = self.segments.evict_slots();
         let reserve = self.segments.slots().recall();
         self.slots.take_back(reserve.into_iter().chain(self.segments.take_freed_slots()));
-        self.gauge.space.set_free_slots(self.slots.free());
+        self.gauge.space.set_slots(&self.slots);
         has_evicted
     }
 
@@ -89,7 +89,7 @@ impl Checkpointer {
             }
         }
         self.segments.slots().lend(self.slots.lend(count));
-        self.gauge.space.measure(self.slots.free()).map_err(data_error)
+        self.gauge.space.measure(&self.slots).map_err(data_error)
     }
 
     fn slots_to_lend(&self, demand: u64) -> Result<u64, CheckpointError> {

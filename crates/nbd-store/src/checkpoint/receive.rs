@@ -535,7 +535,7 @@ impl Checkpointer {
             self.base.evict_snapshots(|(_, chunk)| chunks.contains(chunk));
         }
         self.base.update_cache(changed, None);
-        self.gauge.space.measure(self.slots.free()).map_err(data_error)?;
+        self.gauge.space.measure(&self.slots).map_err(data_error)?;
         self.free_slots(retired);
         Ok(())
     }
@@ -660,7 +660,7 @@ impl Checkpointer {
         self.adopt_new_shards(new_shards)?;
         let frozen = frozen.as_ref().map_or(0, |frozen| frozen.overlay.pending_chunks());
         self.gauge.space.pending_changed(active.pending_chunks() + frozen, 0);
-        self.gauge.space.measure(self.slots.free()).map_err(data_error)?;
+        self.gauge.space.measure(&self.slots).map_err(data_error)?;
         self.free_slots(retired);
         Ok(())
     }

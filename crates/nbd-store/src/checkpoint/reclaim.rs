@@ -61,7 +61,7 @@ impl Checkpointer {
                 }
             }
             let returned = before.saturating_sub(this.slots.free());
-            this.gauge.space.measure(this.slots.free()).map_err(data_error)?;
+            this.gauge.space.measure(&this.slots).map_err(data_error)?;
             Ok::<_, CheckpointError>(returned)
         })
     }
@@ -74,7 +74,7 @@ impl Checkpointer {
             self.sync_data()?;
         }
         let chosen = self.slots.mark_unbacked(max, RETURNED_RUNS_MAX);
-        self.gauge.space.set_free_slots(self.slots.free());
+        self.gauge.space.set_slots(&self.slots);
         let txn = self.base.database().write()?;
         self.write_allocation_tables(&txn)?;
         txn.commit().map_err(MetadataError::from)?;

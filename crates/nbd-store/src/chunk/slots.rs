@@ -27,6 +27,7 @@ use nbd_planted::{Fault, is_planted};
 use self::loans::Loans;
 use super::meta::Slot;
 use super::unbacked::Unbacked;
+use crate::limits::SLOTS_MAX;
 
 /// Slots of one stored bitmap.
 pub(super) const REGION_SLOTS: u64 = 32_768;
@@ -42,6 +43,8 @@ pub(crate) struct SlotMap {
     words: Vec<u64>,
     /// The length of the data file, in slots.
     len: u64,
+    /// The greatest length that the file system allows, if it is known.
+    len_max: Option<u64>,
     /// The number of free slots, excluding unbacked ones.
     free: u64,
     /// The minimum of [`Self::free`] since the last call of [`Self::unused`].
@@ -109,10 +112,26 @@ impl SlotMap {
         self.len = len;
     }
 
+    /// Never lets the data file grow beyond `len_max` slots.
+    pub(crate) const fn limit_to(&mut self, len_max: u64) {
+        self.len_max = Some(len_max);
+    }
+
+    /// The greatest length of the data file, in slots.
+    pub(crate) fn len_max(&self) -> u64 {
+        self.len_max.map_or(SLOTS_MAX, |max| max.min(SLOTS_MAX)).max(self.len)
+    }
+
+    /// The number of slots that [`Self::without_space`] can still return.
+    pub(crate) fn allocatable(&self) -> u64 {
+        self.len_max() - self.len + self.unbacked.count()
+    }
+
     /// Up to `max` contiguous slots for which to allocate disk space. Prefers unbacked slots to
-    /// growing the data file.
+    /// growing the data file. Empty if the file cannot grow.
     pub(crate) fn without_space(&mut self, max: u64) -> Range<u64> {
-        self.unbacked.lowest(max).unwrap_or(self.len..self.len + max)
+        let appended = self.len..self.len_max().min(self.len + max);
+        self.unbacked.lowest(max).unwrap_or(appended)
     }
 
     /// Marks slots as free after disk space was allocated for them.

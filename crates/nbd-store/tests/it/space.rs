@@ -85,6 +85,43 @@ fn filled() -> FullDisk {
     store
 }
 
+// Bug: the node acknowledged writes that its data file could not hold, and then failed for good.
+#[test]
+fn the_greatest_size_of_a_file_limits_the_space() {
+    let (disk, slots) = (MemoryDisk::new(4), 200);
+    disk.set_file_bytes_max(slots * CHUNK as u64 + 4096);
+    let mut node = Node::open(&disk).unwrap();
+    let volume = node.prepare("v", SIZE as u64).unwrap();
+    let mut store = FullDisk { disk, node, volume, model: Model::new(SIZE), seq: 0, chunks: 0 };
+    for round in 1..3 {
+        store.chunks = 0;
+        while reserve(&mut store.node, volume, write(store.chunks, 1).range(), WRITE).is_some() {
+            store.change(write(store.chunks, round));
+            store.chunks += 1;
+        }
+        assert_eq!(store.chunks as u64, slots - SPARE_SLOTS, "round {round}");
+        store.node.checkpoint().unwrap();
+        store.check();
+        // Slots whose space was returned lie within the limit, and so count again.
+        store.change(Op::Trim { offset: 0, len: SIZE as u64 });
+        store.node.checkpoint().unwrap();
+        assert_eq!(store.node.checkpointer.return_space(u64::MAX).unwrap(), slots);
+    }
+    // An earlier release has acknowledged more than fits. A trim lets the node continue.
+    for chunk in 0..slots as usize + 10 {
+        store.change(Op::Write { offset: (chunk * CHUNK) as u64, len: 4096, fill: 3 });
+    }
+    assert!(matches!(store.node.checkpointer.run(), Err(CheckpointError::NoSpace)));
+    store.check();
+    store.change(Op::Trim { offset: 0, len: 100 * CHUNK as u64 });
+    store.node.checkpoint().unwrap();
+    store.check();
+    drop(store.node);
+    store.disk.set_file_bytes_max(slots / 2 * CHUNK as u64);
+    let refusal = Node::open(&store.disk).err().unwrap();
+    assert!(format!("{refusal:?}").contains("ulimit -f"), "{refusal:?}");
+}
+
 #[test]
 fn a_full_disk_refuses_new_chunks_and_nothing_else() {
     let mut store = filled();

@@ -8,6 +8,7 @@
 //! - [`majority`]: the majority is lost.
 //! - [`identity`]: data directories are swapped.
 //! - [`full_disk`]: followers have less space than the leader.
+//! - [`file_limit`]: the data file cannot grow as large as the disk.
 //! - [`isolation`]: an isolated node exits.
 //! - [`leader_metrics`]: metrics of writes and members.
 //! - [`members`]: replicas are removed and added.
@@ -23,6 +24,7 @@ pub(crate) mod catch_up;
 mod damaged;
 mod direct_writes;
 mod failover;
+mod file_limit;
 mod formation;
 mod full_disk;
 mod identity;

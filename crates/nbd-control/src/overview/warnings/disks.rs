@@ -81,7 +81,10 @@ fn space(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
     (percent < WRITABLE_PERCENT_MIN).then(|| {
         let left = human::amount(reply.writable_bytes);
         let message = format!("the disk of {node} is nearly full: {left} is left for new data");
-        let advice = if reply.disk_free_bytes < CHECKPOINT_BYTES_MIN && !reply.has_spare_file {
+        let advice = if reply.is_limited_by_file_size {
+            "delete or trim volumes; the data file is as large as ext4 or `ulimit -f` allows, so \
+             the rest of the disk needs XFS, and no such limit"
+        } else if reply.disk_free_bytes < CHECKPOINT_BYTES_MIN && !reply.has_spare_file {
             "delete other files on this file system first, or grow it: deleting volumes or \
              snapshots frees nothing while it is completely full"
         } else if reply.disk_free_bytes / (reply.disk_bytes / 100) >= WRITABLE_PERCENT_MIN {

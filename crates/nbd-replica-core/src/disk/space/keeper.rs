@@ -477,7 +477,8 @@ impl NodeSpace {
             self.gauge.status(allocated);
         let report = SpaceReport {
             applied: applied.0,
-            disk: self.disk,
+            // The limit of this node's file must not pass for that of a shared file system.
+            disk: if self.gauge.is_far_below_disk() { 0 } else { self.disk },
             file_slots: file,
             disk_slots: disk,
             claimed_slots: claimed,

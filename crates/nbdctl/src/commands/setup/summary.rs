@@ -7,6 +7,7 @@ use std::{fs, thread};
 
 use nbd_api::MemberRole;
 use nbd_api::enrolment::{CreateInvitation, InvitationKind};
+use nbd_log::io::FileDisk;
 use nbd_model::ClusterMap;
 
 use super::first_start::REPLICAS;
@@ -36,10 +37,11 @@ pub(super) fn of_machine(
     let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
     let is_on_root = device(data_dir) == device(Path::new("/"));
     let place = format!(
-        "Cluster {} runs on {name} ({host}), with TLS. Its data is in {}{}.",
+        "Cluster {} runs on {name} ({host}), with TLS. Its data is in {}{}.{}",
         progress.cluster,
         data_dir.display(),
-        if is_on_root { ", on the root file system" } else { "" }
+        if is_on_root { ", on the root file system" } else { "" },
+        data_limit(data_dir).unwrap_or_default()
     );
     let (api, nbdctl) = (machine.address(machine.api), nbdctl(layout));
     let console =
@@ -64,6 +66,14 @@ pub(super) fn of_machine(
         None => format!("To see what the cluster survives, run `{nbdctl} health`."),
     };
     Ok(format!("{place}\n{console}\n{survives}\n"))
+}
+
+/// A further line, if the node cannot use its whole disk.
+fn data_limit(data_dir: &Path) -> Option<String> {
+    let limit = human::amount(FileDisk::open(data_dir).ok()?.data_limit().ok()??);
+    Some(format!(
+        "\nA file there holds only {limit}. The rest of the disk needs XFS, and no `ulimit -f`."
+    ))
 }
 
 pub(super) fn of_client(layout: &Layout, kind: InvitationKind, progress: &Progress) -> String {
