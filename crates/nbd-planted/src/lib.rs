@@ -293,6 +293,8 @@ faults! {
         EarlierSourceIgnored = "earlier-source-ignored",
         /// The changed ranges of two snapshots lack what no checkpoint has flushed yet.
         OverlayChangesMissed = "overlay-changes-missed",
+        /// A replica keeps its map of changed regions, which lacks the entries that a resync skips.
+        StaleChangeMap = "stale-change-map",
         /// A purge that arrives after an undelete still frees the volume.
         LatePurgeDeletes = "late-purge-deletes",
         /// Commands can attach and change a deleted volume that is kept.

@@ -740,7 +740,10 @@ impl Checkpointer {
         self.gauge.space.measure(&self.slots).map_err(data_error)?;
         if is_last {
             for (shard, frozen) in &freeze.shards {
+                let changes = Arc::clone(&shard.state.read().changes);
+                changes.record(&frozen.overlay);
                 let done = shard.state.write().frozen.take();
+                changes.forget_unneeded(&frozen.metadata.references, &self.base.ids_of(shard.id));
                 self.gauge.space.pending_changed(frozen.overlay.pending_chunks(), 0);
                 drop(done);
             }

@@ -143,6 +143,13 @@ pub const CHANGES_BUDGET: u64 = 32_768;
 /// 256 such reads, which take a spinning disk about 2 s if they are all scattered.
 pub(crate) const COMPARED_CHUNK_COST: u64 = 256;
 
+/// The part of [`CHANGES_BUDGET`] for skipping rows. The next row is usually in another page.
+pub(crate) const SEEK_COST: u64 = 32;
+
+/// Chunks that share one record of their last change (64 MiB). A record takes about 50 bytes of
+/// memory, and one changed block makes a comparison read the rows of its whole region.
+pub const REGION_CHUNKS_MAX: u64 = 1024;
+
 /// Ranges in one page of changed ranges. Their JSON has about 250 KiB.
 pub const CHANGED_RANGES_MAX: usize = 4096;
 

@@ -52,6 +52,7 @@ use crate::identity::{Identity, IdentityError, LOCK_FILE};
 use crate::overlay::Overlay;
 use crate::recovery::{MissingEntries, RecoveredShard, ReplayError, ShardScan};
 use crate::scrub_file::ScrubFile;
+use crate::shard::change_map::ChangeMap;
 use crate::shard::pins::{Pin, PinGate};
 use crate::shard::reader::ShardReader;
 use crate::shard::state::{Metadata, ShardState};
@@ -325,6 +326,7 @@ impl NodeStore {
             let state = ShardState {
                 shard: id,
                 replica: records[&id].replica,
+                changes: Arc::new(ChangeMap::new(metadata.applied)),
                 metadata,
                 timeline: base.database().timeline(id, &records[&id])?,
                 sources: base.database().sources(id)?,

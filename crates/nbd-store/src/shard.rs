@@ -19,6 +19,7 @@
 //! - [`stored`]: [`stored::StoredShard`], with all queries that read the disk.
 //! - [`attached`]: the branch and the name of what a session has attached.
 //! - [`layers`]: finds the newest unflushed content of a block.
+//! - [`change_map`]: where each branch has changed since the start.
 //! - [`volume_snapshots`]: takes, deletes and lists the snapshots of volumes.
 //! - [`schedules`]: stores and lists the schedules of volumes.
 //! - [`volume_limits`]: stores and finds the limits of volumes.
@@ -40,6 +41,7 @@
 mod ancestry;
 mod attached;
 mod branches;
+pub(crate) mod change_map;
 mod cuts;
 pub(crate) mod families;
 mod fills;

@@ -24,6 +24,7 @@ use crate::members::Members;
 use crate::overlay::Overlay;
 use crate::recovery::RecoveredShard;
 use crate::shard::Shard;
+use crate::shard::change_map::ChangeMap;
 use crate::shard::pins::Pin;
 use crate::shard::state::{Metadata, ShardState};
 use crate::transfer::SourceIndexes;
@@ -159,6 +160,7 @@ impl Checkpointer {
             timeline,
             sources: SourceIndexes::default(),
             partly_flushed: metadata.applied,
+            changes: Arc::new(ChangeMap::new(metadata.applied)),
             metadata,
             active: Overlay::default(),
             frozen: None,

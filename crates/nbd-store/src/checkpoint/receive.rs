@@ -36,6 +36,7 @@ use crate::limits::{CHANGES_PER_TRANSACTION_MAX, CHECKPOINT_BATCH_BYTES};
 use crate::members::Members;
 use crate::recovery::newer_vote;
 use crate::shard::Shard;
+use crate::shard::change_map::ChangeMap;
 use crate::shard::reader::ShardReader;
 use crate::shard::snapshot;
 use crate::shard::state::Metadata;
@@ -645,6 +646,9 @@ impl Checkpointer {
         let mut state = target.state.write();
         let frozen = state.frozen.take();
         let active = std::mem::take(&mut state.active);
+        if !is_planted(Fault::StaleChangeMap) {
+            state.changes = Arc::new(ChangeMap::new(metadata.applied));
+        }
         state.metadata = metadata;
         state.outgoing.clear();
         if is_new_replica {

@@ -17,6 +17,7 @@ use nbd_model::{
 use nbd_planted::{Fault, is_planted};
 
 use super::EntryContent;
+use super::change_map::ChangeMap;
 use super::naming::Consent;
 use super::pins::Pin;
 use super::split::Outgoing;
@@ -99,6 +100,8 @@ pub(crate) struct ShardState {
     pub(crate) active: Overlay,
     /// The older changes, from a freeze until its checkpoint is durable.
     pub(crate) frozen: Option<Arc<FrozenState>>,
+    /// The flushed changes. Whoever replaces `metadata` must begin a new map.
+    pub(crate) changes: Arc<ChangeMap>,
     /// The shards of the applied splits that no checkpoint has created yet, oldest first.
     pub(crate) outgoing: Vec<Arc<Outgoing>>,
     /// The pin that new read plans take.

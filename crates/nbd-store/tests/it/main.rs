@@ -23,6 +23,7 @@ mod reset;
 mod resync;
 mod returns;
 mod rules;
+mod scale;
 mod shards;
 mod space;
 mod splits;

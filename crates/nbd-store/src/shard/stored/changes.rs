@@ -5,7 +5,8 @@
 //! A flatten changes origins but no bytes. Only the chunks that it may have copied are read.
 //!
 //! A chunk without a row and without an unflushed write has only zeroes. The scan skips such
-//! chunks, so its time does not depend on the size of the volume or of a trim.
+//! chunks, so its time does not depend on the size of the volume or of a trim. It also skips the
+//! regions in which the [map of changes](crate::shard::change_map) has nothing new.
 //!
 //! - [`unflushed`]: what the overlays have.
 //! - [`rows`]: what the metadata database has.
@@ -23,11 +24,11 @@ use nbd_model::{ChunkIndex, VolumeId};
 
 use self::copies::may_be_copy;
 use self::rows::Rows;
-use self::unflushed::{Touch, Unflushed};
+use self::unflushed::{Run, Touch, Unflushed};
 use super::StoredShard;
 use crate::chunk::Target;
 use crate::chunk::meta::ChunkMeta;
-use crate::limits::{CHANGED_RANGES_MAX, COMPARED_CHUNK_COST, LAYER_LOOKUPS_PER_LOCK};
+use crate::limits::{CHANGED_RANGES_MAX, COMPARED_CHUNK_COST, LAYER_LOOKUPS_PER_LOCK, SEEK_COST};
 use crate::shard::plan::ReadError;
 use crate::shard::state::ShardState;
 
@@ -124,27 +125,31 @@ impl StoredShard<'_> {
         let chains = chains(&state, snapshot, since)?;
         let lookups_max = scan.budget.min(LAYER_LOOKUPS_PER_LOCK);
         let unflushed = Unflushed::of(&state, &chains, scan.rest.clone(), lookups_max);
+        let mut regions = state.changes.between(&chains);
         // A flatten may end meanwhile. The pin keeps the former parent for the transaction.
         let pin = Arc::clone(&state.pin);
         drop(state);
         let reader = self.shard.base.database().read_histories(self.shard.id)?;
         drop(pin);
 
-        let mut rows = Rows::open(&reader, chains.iter().flatten(), scan.rest.start)?;
+        let rows_from = |chunk| Rows::open(&reader, chains.iter().flatten(), chunk);
+        let mut rows = rows_from(scan.rest.start)?;
         for run in &unflushed.runs {
             let mut written = run.is_written().then_some(scan.rest.start);
             while let Some(chunk) = written.take().or_else(|| rows.next_before(run.end)) {
-                scan.spend(rows.load(chunk)?);
-                let [new, old] = [0, 1].map(|side| origin(&chains[side], run.touches[side], &rows));
-                if new != old {
-                    scan.push(chunk, new == Origin::Zeroes);
-                    if may_be_copy([new, old], run) {
-                        scan.copies.push(chunk);
-                        scan.spend(COMPARED_CHUNK_COST);
-                    }
+                let regions = regions.as_mut().filter(|_| run.is_flushed());
+                let changed = regions.map_or(chunk, |it| it.next_from(chunk).min(run.end));
+                if changed > chunk {
+                    rows = rows_from(changed)?;
+                    scan.spend(SEEK_COST);
+                } else {
+                    scan.spend(rows.load(chunk)?);
+                    let origins =
+                        [0, 1].map(|side| origin(&chains[side], run.touches[side], &rows));
+                    scan.compare(chunk, origins, run);
                 }
                 if scan.is_full() {
-                    scan.rest.start = chunk.next();
+                    scan.rest.start = changed.max(chunk.next());
                     return Ok(());
                 }
             }
@@ -163,6 +168,16 @@ impl Scan {
     const fn is_full(&self) -> bool {
         // The removal of a copy can split a range.
         self.budget == 0 || self.ranges.len() + self.copies.len() >= CHANGED_RANGES_MAX
+    }
+
+    fn compare(&mut self, chunk: ChunkIndex, [new, old]: [Origin; 2], run: &Run) {
+        if new != old {
+            self.push(chunk, new == Origin::Zeroes);
+            if may_be_copy([new, old], run) {
+                self.copies.push(chunk);
+                self.spend(COMPARED_CHUNK_COST);
+            }
+        }
     }
 
     fn push(&mut self, chunk: ChunkIndex, is_zero: bool) {

@@ -10,7 +10,7 @@ use nbd_planted::{Fault, plant};
 use nbd_store::limits::{CHANGED_RANGES_MAX, CHANGES_BUDGET};
 use nbd_store::{ChangedRange, ReadError, ShardReader};
 
-use crate::common::branches::{Expected, SIZE, Step, Store, block, trim, whole, workload};
+use crate::common::branches::{Expected, SIZE, Step, Store, block, resync, trim, whole, workload};
 use crate::common::snapshots::{create, open};
 use crate::common::{BLOCK, CHUNK, Node, Op, SESSION, open_session, pattern};
 
@@ -83,7 +83,32 @@ fn run_workload(seed: u64) -> Result<(), String> {
     steps(seed).chunks(6).chain([&[Step::Checkpoint][..]]).try_for_each(|steps| {
         store.run(steps);
         check_all(&store.expected, &store.node.reader)
-    })
+    })?;
+    let store = restarted(store);
+    check_all(&store.expected, &store.node.reader)
+}
+
+/// After a start, comparisons with the existing snapshots have only the rows and the overlays.
+fn restarted(mut store: Store) -> Store {
+    store.run(&[Step::Checkpoint]);
+    store.restart(MemoryDisk::clone)
+}
+
+#[test]
+fn changes_that_a_resync_has_skipped_are_listed() {
+    let run = || {
+        let (mut source, mut receiver) = (Store::new(1), Store::new(2));
+        source.run(&[whole(0, 0, 1), Step::Snapshot(0)]);
+        receiver.follow(&source, source.node.index);
+        source.run(&[whole(0, 1, 2), Step::Snapshot(0), Step::Checkpoint]);
+        resync(&mut source, &mut receiver, |_| ());
+        check_all(&source.expected, &receiver.node.reader)
+    };
+    assert_eq!(run(), Ok(()));
+    plant(Some(Fault::StaleChangeMap));
+    let planted = run();
+    plant(None);
+    assert!(planted.is_err());
 }
 
 #[test]
@@ -200,7 +225,11 @@ fn a_flatten_is_no_change() {
         }
         let part = [FlattenOne(clone); 2];
         for flatten in [&part[..], &[Flatten(clone)]] {
-            store.run(&[&[Snapshot(clone)], flatten, &[Snapshot(clone)]].concat());
+            store.run(&[Snapshot(clone)]);
+            if is_flushed {
+                store = restarted(store);
+            }
+            store.run(&[flatten, &[Snapshot(clone)]].concat());
             let check = |store: &Store| assert_eq!(newest_changes(store), [], "seed {seed}");
             check(&store);
             let stand_in = open(&MemoryDisk::new(1)).checkpointer;
@@ -254,6 +283,7 @@ fn copies_are_read_within_the_budget_and_listed_if_unreadable() {
     let mut store = rolled_back();
     store.run(&[block(0, 0, 2), block(0, 32, 2), Step::Flatten(0), Step::Snapshot(0)]);
     store.settle();
+    let store = restarted(store);
     assert_eq!(newest_changes(&store), [chunks(0..1, false), chunks(2..3, false)]);
     let (new, old) = (store.snapshot(1), Some(store.snapshot(0)));
     let page = store.node.reader.stored().changes(new, old, ChunkIndex(0), 100).unwrap();

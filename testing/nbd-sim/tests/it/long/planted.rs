@@ -104,6 +104,7 @@ cases! {
         pending_visible: "groups", 1;
         reverse_walk: "flattens", 13;
         shared_freed: "snapshots", 4;
+        stale_change_map: "histories", 3;
         timeout_discards: "groups", 1;
     }
 }

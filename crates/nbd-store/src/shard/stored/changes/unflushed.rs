@@ -56,6 +56,11 @@ impl Unflushed {
 }
 
 impl Run {
+    /// Whether checkpoints have flushed all changes that the snapshots see here.
+    pub(super) fn is_flushed(&self) -> bool {
+        self.touches.iter().all(Option::is_none)
+    }
+
     /// Whether the run can have data without having a row.
     pub(super) fn is_written(&self) -> bool {
         self.touches.iter().flatten().any(|touch| touch.origin != Origin::Zeroes)

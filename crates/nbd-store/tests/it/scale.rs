@@ -1,0 +1,79 @@
+//! Work that must not grow with the stored data. Allocated zeroes give each chunk a row.
+
+use nbd_log::io::MemoryDisk;
+use nbd_model::limits::CHUNK_BYTES;
+use nbd_model::{ChunkIndex, Outcome, VolumeId};
+use nbd_store::limits::REGION_CHUNKS_MAX;
+
+use crate::common::snapshots::{create, open};
+use crate::common::{Node, Op};
+
+struct Filled {
+    disk: MemoryDisk,
+    node: Node,
+    volume: VolumeId,
+    seq: u64,
+}
+
+impl Filled {
+    fn with(chunks: u64) -> Self {
+        let disk = MemoryDisk::new(1);
+        let mut node = open(&disk);
+        let volume = node.prepare("v", chunks * CHUNK_BYTES).unwrap();
+        let mut this = Self { disk, node, volume, seq: 0 };
+        this.change(Op::Zero { offset: 0, len: chunks * CHUNK_BYTES, no_hole: true });
+        this.node.checkpoint().unwrap();
+        this
+    }
+
+    fn change(&mut self, op: Op) {
+        self.seq += 1;
+        assert_eq!(self.node.propose(op.encode(self.seq, self.volume)).unwrap(), [Outcome::Done]);
+    }
+
+    fn write(&mut self, chunk: u64) {
+        self.change(Op::Write { offset: chunk * CHUNK_BYTES, len: 4096, fill: self.seq });
+    }
+
+    fn snapshot(&mut self, name: &str) -> VolumeId {
+        self.node.propose(create(&[self.volume], name, None)).unwrap();
+        self.node.reader.snapshot_by_name(self.volume, name).unwrap().id
+    }
+
+    fn restart(self) -> Self {
+        drop(self.node);
+        Self { node: open(&self.disk), ..self }
+    }
+
+    /// The changed chunks, and the number of pages with the rows of about two regions each.
+    fn changes(&self, snapshot: VolumeId, since: VolumeId) -> (Vec<u64>, u64) {
+        let (mut chunks, mut pages, mut next) = (Vec::new(), 0, Some(ChunkIndex(0)));
+        while let Some(from) = next {
+            let stored = self.node.reader.stored();
+            let page = stored.changes(snapshot, Some(since), from, 2 * REGION_CHUNKS_MAX).unwrap();
+            let ranges = page.ranges.into_iter().map(|range| range.bytes);
+            chunks.extend(ranges.flat_map(|it| it.start / CHUNK_BYTES..it.end / CHUNK_BYTES));
+            (pages, next) = (pages + 1, page.next);
+        }
+        (chunks, pages)
+    }
+}
+
+// Bug: each backup and each round of a mirror read all rows of the volume.
+#[test]
+fn a_comparison_reads_only_the_changed_regions() {
+    let (chunks, changed) = (20 * REGION_CHUNKS_MAX, vec![3, 9000, 20_000]);
+    let mut store = Filled::with(chunks);
+    // One checkpoint flushes the changes on both sides of the older snapshot.
+    (0..chunks).step_by(500).for_each(|chunk| store.write(chunk));
+    let old = store.snapshot("old");
+    store.write(changed[0]);
+    store.change(Op::Trim { offset: changed[1] * CHUNK_BYTES, len: CHUNK_BYTES });
+    store.write(changed[2]);
+    let new = store.snapshot("new");
+    store.node.checkpoint().unwrap();
+    assert_eq!(store.changes(new, old), (changed.clone(), 2));
+    assert_eq!(store.changes(old, new), (changed.clone(), 2));
+    let (found, pages) = store.restart().changes(new, old);
+    assert!(found == changed && pages >= 10, "a start forgets the regions: {found:?}, {pages}");
+}
