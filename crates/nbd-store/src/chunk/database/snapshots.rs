@@ -57,6 +57,14 @@ pub(crate) struct HistoryReader {
     preserved: Option<ReadOnlyTable<VersionKey, VersionValue>>,
 }
 
+/// All rows of one chunk.
+pub(crate) struct StoredHistory {
+    pub(crate) key: ChunkKey,
+    pub(crate) current: Option<ChunkMeta>,
+    /// Oldest first.
+    pub(crate) versions: Vec<Version>,
+}
+
 /// The table `preserved` in a write transaction. It is opened at its first use, and counts the
 /// inserted and removed rows.
 pub(crate) struct VersionTable<'txn> {
@@ -151,11 +159,6 @@ impl Database {
 }
 
 impl HistoryReader {
-    /// Whether any shard of the node has preserved versions.
-    pub(crate) fn has_versions(&self) -> Result<bool, MetadataError> {
-        Ok(self.preserved.as_ref().map(|rows| rows.first()).transpose()?.flatten().is_some())
-    }
-
     /// The oldest preserved version of the chunk with `until >= index`.
     pub(crate) fn next_version(
         &self,
@@ -204,6 +207,29 @@ impl HistoryReader {
         })
     }
 
+    /// The shard's chunks after `after` that have any version, in order. Reads each row once.
+    pub(crate) fn shard_histories(
+        &self,
+        shard: ShardId,
+        after: Option<ChunkKey>,
+    ) -> impl Iterator<Item = Result<StoredHistory, MetadataError>> {
+        /// An error has no key, so it comes first.
+        fn key_of<T>(row: &Result<(ChunkKey, T), MetadataError>) -> Option<ChunkKey> {
+            row.as_ref().ok().map(|(key, _)| *key)
+        }
+        let mut current = self.current.shard_chunks(shard, after).peekable();
+        let mut preserved = self.shard_versions(shard, key_after(after)).peekable();
+        let mut next = move || {
+            let keys = [current.peek().map(key_of), preserved.peek().map(key_of)];
+            let Some(key) = keys.into_iter().flatten().min() else { return Ok(None) };
+            let current = current.next_if(|row| key_of(row) == key).transpose()?.map(|row| row.1);
+            let versions = std::iter::from_fn(|| preserved.next_if(|row| key_of(row) == key));
+            let versions = versions.map(|row| row.map(|row| row.1)).collect::<Result<_, _>>()?;
+            Ok(key.map(|key| StoredHistory { key, current, versions }))
+        };
+        std::iter::from_fn(move || next().transpose())
+    }
+
     /// The preserved versions of one chunk, oldest first.
     pub(crate) fn versions_of(&self, key: ChunkKey) -> Result<Vec<Version>, MetadataError> {
         self.versions(key, key)?.map(|row| Ok(row?.1)).collect()
@@ -216,8 +242,7 @@ impl HistoryReader {
         after: Option<ChunkKey>,
     ) -> Result<Option<ChunkKey>, MetadataError> {
         let ids = self.current.owners.ids_of(shard);
-        let from = after.map(|(branch, chunk)| (branch, ChunkIndex(chunk.0.saturating_add(1))));
-        let mut from = from.unwrap_or(FIRST_CHUNK);
+        let mut from = key_after(after);
         while let Some(range) = ids.ranges_from(from.0).first()
             && let Some(next) = self.next_history(from.max((*range.start(), ChunkIndex(0))))?
         {
@@ -416,6 +441,10 @@ fn decode_snapshot(id: VolumeId, value: &[u8]) -> Result<SnapshotRecord, Metadat
     let body = unseal(&id.0.to_le_bytes(), value);
     let record = body.and_then(|body| SnapshotRecord::decode(id, body));
     record.ok_or(MetadataError::Damaged { table: "snapshots" })
+}
+
+fn key_after(after: Option<ChunkKey>) -> ChunkKey {
+    after.map_or(FIRST_CHUNK, |(branch, chunk)| (branch, ChunkIndex(chunk.0.saturating_add(1))))
 }
 
 const fn row_key((branch, chunk): ChunkKey, until: LogIndex) -> VersionKey {

@@ -13,7 +13,7 @@ use super::StoredShard;
 use super::source::{AsOf, ChunkView, image_of};
 use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
-use crate::chunk::database::snapshots::{FIRST_CHUNK, HistoryReader};
+use crate::chunk::database::snapshots::{FIRST_CHUNK, HistoryReader, StoredHistory};
 use crate::chunk::history::Version;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::PAGE_CHUNKS_MAX;
@@ -164,23 +164,22 @@ impl StoredShard<'_> {
         }
     }
 
-    /// Like [`Self::manifest`], for a shard with preserved versions.
-    pub(super) fn manifest_of_histories(
+    /// The chunks of a page of [`Self::manifest`].
+    pub(super) fn list_chunks(
         &self,
-        reader: &HistoryReader,
         since: LogIndex,
         after: Option<ChunkKey>,
         max: usize,
     ) -> Result<ManifestPage, MetadataError> {
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
         let (mut page, mut seen) = (ManifestPage::empty(reader.applied), 0);
-        page.next = after;
-        while let Some(key) = reader.next_in_shard(self.shard.id, page.next)? {
+        for history in reader.shard_histories(self.shard.id, after) {
             if seen >= PAGE_CHUNKS_MAX || page.chunks.len() >= max.max(1) {
                 return Ok(page);
             }
-            let (current, versions) =
-                (reader.current.chunk(key)?, self.needed_versions(reader, key)?);
+            let StoredHistory { key, current, mut versions } = history?;
             (page.next, seen) = (Some(key), seen + 1 + versions.len());
+            self.retain_needed(key.0, &mut versions);
             let Some(stamp) = stamp_of(current, versions.last()) else { continue };
             // Nothing records when the last trim removed the content, so that may be recent. Most
             // trims are old, and their bytes would keep the passes of a resync from shrinking.
@@ -247,20 +246,22 @@ impl StoredShard<'_> {
     /// Omits versions that no snapshot reads. Returns the last chunk, unless the shard ends.
     pub(super) fn list_versions(
         &self,
-        mut after: Option<ChunkKey>,
+        after: Option<ChunkKey>,
         max: usize,
         keys: &mut Vec<ChunkKey>,
     ) -> Result<Option<ChunkKey>, MetadataError> {
         let reader = self.shard.base.database().read_histories(self.shard.id)?;
         let mut seen = 0;
-        while seen < max {
-            let Some(key) = reader.next_in_shard(self.shard.id, after)? else { return Ok(None) };
-            let versions = reader.versions_of(key)?;
+        for history in reader.shard_histories(self.shard.id, after) {
+            let StoredHistory { key, versions, .. } = history?;
             keys.push(key);
             keys.extend(self.snapshots_within(key.0, &versions).into_iter().map(|id| (id, key.1)));
-            (after, seen) = (Some(key), seen + 1 + versions.len());
+            seen += 1 + versions.len();
+            if seen >= max {
+                return Ok(Some(key));
+            }
         }
-        Ok(after)
+        Ok(None)
     }
 
     /// The preserved versions of a chunk, oldest first, without those that wait for reclaim.
@@ -270,10 +271,16 @@ impl StoredShard<'_> {
         key: ChunkKey,
     ) -> Result<Vec<Version>, MetadataError> {
         let mut versions = reader.versions_of(key)?;
-        let state = self.shard.state.read();
-        let known = state.metadata.known_references();
-        versions.retain(|it| known.needs(key.0, it) || state.is_inherited(key.0, it));
+        self.retain_needed(key.0, &mut versions);
         Ok(versions)
+    }
+
+    fn retain_needed(&self, branch: VolumeId, versions: &mut Vec<Version>) {
+        if !versions.is_empty() {
+            let state = self.shard.state.read();
+            let known = state.metadata.known_references();
+            versions.retain(|it| known.needs(branch, it) || state.is_inherited(branch, it));
+        }
     }
 }
 

@@ -113,29 +113,6 @@ impl StoredShard<'_> {
         Ok(ManifestPage { last_flatten, content_index, ..page })
     }
 
-    fn list_chunks(
-        &self,
-        since: LogIndex,
-        after: Option<ChunkKey>,
-        max: usize,
-    ) -> Result<ManifestPage, ReadError> {
-        let histories = self.shard.base.database().read_histories(self.shard.id)?;
-        if histories.has_versions()? {
-            return Ok(self.manifest_of_histories(&histories, since, after, max)?);
-        }
-        let mut page = ManifestPage::empty(histories.applied);
-        for (seen, row) in histories.current.shard_chunks(self.shard.id, after).enumerate() {
-            if seen == PAGE_CHUNKS_MAX || page.chunks.len() >= max.max(1) {
-                return Ok(page);
-            }
-            let (key, meta @ ChunkMeta { last_index, present, .. }) = row?;
-            let is_changed = last_index > since || meta.is_hole();
-            page.add(key, is_changed.then_some((last_index, present.count_ones())));
-        }
-        page.next = None;
-        Ok(page)
-    }
-
     /// Reads and verifies a chunk, or returns `None` if it is unallocated. The chunk may be newer
     /// than its version in the manifest. `volume` may be the id of a snapshot.
     ///
