@@ -14,7 +14,7 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use nbd_consensus::Role;
 use nbd_front::ShardClient;
-use nbd_model::{NodeName, Outcome, ShardId, command};
+use nbd_model::{LogIndex, NodeName, Outcome, ShardId, command};
 use nbd_replica_core::disk::checkpoint_thread::CheckpointHandle;
 use nbd_replica_core::disk::failure::Failure;
 use nbd_replica_core::group::handle::GroupHandle;
@@ -318,7 +318,8 @@ fn digest_of_chunks(reader: &ShardReader) -> Result<u64, ReadError> {
         let ranges = reader.stored().digests(after, DIGEST_RANGES_MAX)?;
         let Some(last) = ranges.last() else { return Ok(all.digest()) };
         after = Some((last.volume, last.first));
-        for range in &ranges {
+        // An empty range only ends a page, and equal replicas may end theirs elsewhere.
+        for range in ranges.iter().filter(|range| range.newest > LogIndex::ZERO) {
             for number in [range.volume.0, range.first.0, range.digest] {
                 all.update(&number.to_le_bytes());
             }

@@ -37,7 +37,8 @@ struct HistoryHash {
 
 impl StoredShard<'_> {
     /// Returns up to `max` digests of non-empty ranges, starting after the range that contains
-    /// `after`. An empty result marks the end.
+    /// `after`. An empty result marks the end. A page that has found only hole rows or unneeded
+    /// versions therefore lists its last range, although that is empty.
     ///
     /// # Errors
     /// A failure of the database.
@@ -50,10 +51,13 @@ impl StoredShard<'_> {
         let mut after = after.map(|(branch, chunk)| (branch, last_in_range(chunk)));
         let (mut found, mut rows) = (Vec::new(), 0);
         while found.len() < max
-            && (rows < PAGE_CHUNKS_MAX || found.is_empty())
+            && rows < PAGE_CHUNKS_MAX
             && let Some((branch, chunk)) = reader.next_in_shard(self.shard.id, after)?
         {
-            found.extend(range_digest(&reader, &known, (branch, chunk), &mut rows)?);
+            let (digest, is_empty) = range_digest(&reader, &known, (branch, chunk), &mut rows)?;
+            if !is_empty || (rows >= PAGE_CHUNKS_MAX && found.is_empty()) {
+                found.push(digest);
+            }
             after = Some((branch, last_in_range(chunk)));
         }
         Ok(found)
@@ -182,14 +186,14 @@ const fn last_in_range(chunk: ChunkIndex) -> ChunkIndex {
     ChunkIndex(chunk.0 | (DIGEST_CHUNKS - 1))
 }
 
-/// Hashes the range that contains a chunk, and adds the number of its rows to `rows`. Returns
-/// `None` if no row counts. Without versions, earlier releases get the same digest.
+/// Hashes the range that contains a chunk, and adds the number of its rows to `rows`. Also returns
+/// whether no row counts. Without versions, earlier releases get the same digest.
 fn range_digest(
     reader: &HistoryReader,
     known: &KnownReferences,
     (branch, chunk): ChunkKey,
     rows: &mut usize,
-) -> Result<Option<RangeDigest>, MetadataError> {
+) -> Result<(RangeDigest, bool), MetadataError> {
     let (first, last) = (ChunkIndex(chunk.0 / DIGEST_CHUNKS * DIGEST_CHUNKS), last_in_range(chunk));
     let (mut hash, mut newest) = (Xxh3::new(), None);
     let mut add = |parts: &[u64], meta: &ChunkMeta| {
@@ -212,7 +216,8 @@ fn range_digest(
         }
         *rows += 1;
     }
-    Ok(newest.map(|newest| RangeDigest { volume: branch, first, digest: hash.digest(), newest }))
+    let (is_empty, newest) = (newest.is_none(), newest.unwrap_or_default());
+    Ok((RangeDigest { volume: branch, first, digest: hash.digest(), newest }, is_empty))
 }
 
 /// Hashes the block states and checksums. Omits the slot, which differs between replicas.
