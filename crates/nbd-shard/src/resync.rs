@@ -135,7 +135,8 @@ pub enum ResyncStepResult {
     Snapshot {
         /// The shard's state as of the source's last checkpoint.
         snapshot: Box<ShardSnapshot>,
-        /// The total size of the chunks that changed after the requested index.
+        /// The total size of the chunks that changed after the requested index. For a large shard,
+        /// this is an estimate.
         bytes: u64,
         /// See [`ShardSnapshot::flattened_branches`].
         flattened: Vec<VolumeId>,

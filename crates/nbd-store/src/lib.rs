@@ -87,6 +87,7 @@ pub use shard::plan::{BlockLocation, DamagedBlock, ReadError, ReadPlan, RunKind}
 pub use shard::reader::ShardReader;
 pub use shard::stored::StoredShard;
 pub use shard::stored::changes::{ChangedRange, ChangesPage};
+pub use shard::stored::pass_size::PassSize;
 pub use shard::stored::snapshot_space::SnapshotSpace;
 pub use shard::unknown::{UnknownCommand, UnknownEntry};
 pub use shard::{EntryContent, ShardWriter};

@@ -150,6 +150,9 @@ pub(crate) const SEEK_COST: u64 = 32;
 /// memory, and one changed block makes a comparison read the rows of its whole region.
 pub const REGION_CHUNKS_MAX: u64 = 1024;
 
+/// Pages of a manifest that the source of a resync reads to measure a pass. They cover 2 GiB.
+pub const MEASURED_PAGES_MAX: usize = 2;
+
 /// Ranges in one page of changed ranges. Their JSON has about 250 KiB.
 pub const CHANGED_RANGES_MAX: usize = 4096;
 

@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
 
-use self::budget::PassBudget;
+use self::budget::{ChangedChunks, PassBudget};
 use self::replay::{PeerReplay, ReplaySample};
 
 /// Unused rate accumulates for this long. Otherwise the timer's steps of 1 ms would limit small
@@ -99,6 +99,8 @@ struct PeerResync {
     /// The leader's last index when the peer installed the snapshot. `None` until then.
     log_end: Option<LogIndex>,
     budget: Option<PassBudget>,
+    /// What the next pass must copy. Even a pass without a budget can take long.
+    changed: ChangedChunks,
     /// A write has exceeded a budget, and this was logged.
     was_over_budget: bool,
     /// The leader's log had no entries up to this one at the last tick.
@@ -112,7 +114,7 @@ struct PeerResync {
 }
 
 impl PeerResync {
-    const fn new(now: Instant, pass: Pass) -> Self {
+    fn new(now: Instant, pass: Pass) -> Self {
         let (sent, rate, limit, log_end) = (0, 0, None, None);
         Self {
             pass,
@@ -124,6 +126,7 @@ impl PeerResync {
             limit,
             log_end,
             budget: None,
+            changed: ChangedChunks::default(),
             was_over_budget: false,
             compacted: LogIndex::ZERO,
             has_tried_log: false,
@@ -149,6 +152,7 @@ impl PeerResync {
         let rate = u128::from(self.sent) * 1000 / millis;
         self.rate = self.rate.max(u64::try_from(rate).unwrap_or(u64::MAX));
         (self.pass, self.began, self.sent) = (pass, now, 0);
+        self.changed = ChangedChunks::default();
         (self.last_call, self.last_active, self.log_end) = (now, now, None);
     }
 
@@ -239,6 +243,13 @@ impl WriteThrottle {
         self.publish_limit(&resyncs);
     }
 
+    /// The number of chunks that clients have written since `peer` began its pass for the snapshot
+    /// at `upto`. `None` if that was not its last pass here.
+    pub fn chunks_written_after(&self, peer: ReplicaId, upto: LogIndex) -> Option<u64> {
+        let resyncs = self.resyncs.lock();
+        resyncs.get(&peer).filter(|it| it.pass.upto == upto).map(|it| it.changed.count)
+    }
+
     fn budget_for(&self, pass: Pass, has_tried_log: bool) -> Option<PassBudget> {
         let factor = if has_tried_log { 0 } else { REPLAY_FACTOR };
         let replay_bytes_max = self.pass_bytes_max.saturating_mul(factor);
@@ -270,6 +281,7 @@ impl WriteThrottle {
         self.written.fetch_add(bytes, Ordering::Relaxed);
         let mut must_wait = self.limits_writes();
         for (peer, resync) in &mut *self.resyncs.lock() {
+            resync.changed.record_write(volume, offset, bytes);
             let Some(budget) = &mut resync.budget else { continue };
             budget.record_write(volume, offset, bytes);
             if resync.is_over_budget(self.backlog_capacity()) {
@@ -282,7 +294,7 @@ impl WriteThrottle {
         must_wait
     }
 
-    /// Records a chunk call from `peer`. A future `now` postpones `IDLE_TIMEOUT`.
+    /// Records a chunk call from `peer`.
     pub fn record_call(&self, now: Instant, peer: ReplicaId) {
         if let Some(resync) = self.resyncs.lock().get_mut(&peer) {
             resync.last_call = resync.last_call.max(now);

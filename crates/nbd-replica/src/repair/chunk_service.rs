@@ -9,7 +9,7 @@ pub(crate) mod histories;
 pub(crate) mod snapshot;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nbd_model::{ChunkIndex, EntryId, LogIndex, ReplicaId, ShardId, Term, VolumeId};
 use nbd_planted::{Fault, is_planted};
@@ -23,7 +23,7 @@ use nbd_rpc::v1::chunks_server::Chunks;
 use nbd_service::tasks;
 use nbd_service::workers::run_blocking;
 use nbd_shard::resync::Pass;
-use nbd_store::{ReadError, ShardReader, WantedBlock};
+use nbd_store::{PassSize, ReadError, ShardReader, WantedBlock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -59,9 +59,6 @@ pub(crate) const DIGEST_RANGES_MAX: usize = 4096;
 
 /// Blocks that one call may ask for: 1 MiB.
 pub(crate) const BLOCKS_MAX: usize = 256;
-
-/// Maximum time for measuring the changed chunks. The peer's call times out after that.
-const MEASURE_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
 pub(crate) struct ChunkServiceParts {
@@ -194,20 +191,6 @@ fn read_error(error: &ReadError) -> Status {
     }
 }
 
-/// Returns the number and the total size of the chunks that changed after `since`.
-fn measure(reader: &ShardReader, since: LogIndex) -> Result<(u64, u64), ReadError> {
-    let (mut chunks, mut bytes, mut after) = (0, 0, None);
-    loop {
-        let page = reader.stored().manifest(since, after, MANIFEST_CHUNKS_MAX)?;
-        chunks += page.chunks.len() as u64;
-        bytes += page.chunks.iter().map(|chunk| chunk.bytes).sum::<u64>();
-        match page.next {
-            Some(next) => after = Some(next),
-            None => return Ok((chunks, bytes)),
-        }
-    }
-}
-
 /// Limits a page size to `1..=max`. With empty pages, paging would never finish.
 fn page_size(asked: u32, max: usize) -> usize {
     usize::try_from(asked).unwrap_or(max).clamp(1, max)
@@ -254,21 +237,26 @@ impl Chunks for ChunkService {
         if let Some(group) = &copied_to {
             // The group must keep the entries after the snapshot until the copy finishes.
             group.copying(from, snapshot.applied).await.map_err(stopping)?;
-            // The replica waits while this node measures, and must not count as idle.
-            group.write_throttle().record_call(Instant::now() + MEASURE_MAX, from);
+            // The replica has waited for a checkpoint, and must not count as idle.
+            group.write_throttle().record_call(Instant::now(), from);
         }
         let messages = read_store(move || {
-            // Measuring scans all chunks, so skip it if the caller needs none.
             let since = LogIndex(since);
-            let delta = if since < snapshot.applied { measure(&reader, since)? } else { (0, 0) };
+            let mut size = match since < snapshot.applied {
+                true => reader.stored().pass_size(since)?,
+                false => PassSize::default(),
+            };
             if let Some(group) = copied_to {
-                let pass = Pass { since, upto: snapshot.applied, bytes: delta.1 };
+                // The throttle compares the passes, so it needs better than an extrapolation.
+                let written = group.write_throttle().chunks_written_after(from, since);
+                size = written.filter(|_| size.is_estimate).map_or(size, PassSize::about);
+                let pass = Pass { since, upto: snapshot.applied, bytes: size.bytes };
                 let running = reader.running_move().filter(|step| step.new == from);
                 let is_optional =
                     running.is_some_and(|step| step.reason == nbd_model::MoveReason::Balance);
                 group.write_throttle().begin_pass(Instant::now(), from, pass, is_optional);
             }
-            Ok(SnapshotMessages::new(snapshot, delta, Some(permit)))
+            Ok(SnapshotMessages::new(snapshot, (size.chunks, size.bytes), Some(permit)))
         })
         .await?;
         Ok(Response::new(Box::pin(tokio_stream::iter(messages))))

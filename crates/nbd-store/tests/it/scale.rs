@@ -2,11 +2,16 @@
 
 use nbd_log::io::MemoryDisk;
 use nbd_model::limits::CHUNK_BYTES;
-use nbd_model::{ChunkIndex, Outcome, VolumeId};
-use nbd_store::limits::REGION_CHUNKS_MAX;
+use nbd_model::{ChunkIndex, LogIndex, Outcome, VolumeId};
+use nbd_store::PassSize;
+use nbd_store::limits::{DIGEST_CHUNKS, MEASURED_PAGES_MAX, PAGE_CHUNKS_MAX, REGION_CHUNKS_MAX};
 
+use crate::common::branches::clone_of;
 use crate::common::snapshots::{create, open};
-use crate::common::{Node, Op};
+use crate::common::{Node, Op, SESSION};
+
+/// More chunks than the source of a resync measures.
+const LARGE: u64 = (MEASURED_PAGES_MAX * PAGE_CHUNKS_MAX + 1000) as u64;
 
 struct Filled {
     disk: MemoryDisk,
@@ -76,4 +81,38 @@ fn a_comparison_reads_only_the_changed_regions() {
     assert_eq!(store.changes(old, new), (changed.clone(), 2));
     let (found, pages) = store.restart().changes(new, old);
     assert!(found == changed && pages >= 10, "a start forgets the regions: {found:?}, {pages}");
+}
+
+// Bug: the source read all rows before each pass, so a resync of terabytes timed out forever.
+#[test]
+fn a_large_pass_is_measured_without_reading_all_rows() {
+    let mut store = Filled::with(LARGE);
+    store.snapshot("backup");
+    let since = store.node.index;
+    let size = |store: &Filled, since| store.node.reader.stored().pass_size(since).unwrap();
+    assert_eq!(size(&store, LogIndex::ZERO), PassSize::about(LARGE));
+    store.write(LARGE - 1);
+    store.node.checkpoint().unwrap();
+    assert_eq!(size(&store, since), PassSize::about(0), "the last rows are not read");
+    (0..100).for_each(|chunk| store.write(chunk));
+    store.node.checkpoint().unwrap();
+    assert_eq!(size(&store, since), PassSize::about(103), "the rest is like the first rows");
+}
+
+// Bug: a page of digests continued until it had found data, however many hole rows came first.
+#[test]
+fn a_page_of_digests_ends_among_hole_rows() {
+    let chunks = PAGE_CHUNKS_MAX as u64 + 2 * DIGEST_CHUNKS;
+    let mut store = Filled::with(chunks);
+    let (parent, snapshot) = (store.volume, store.snapshot("s"));
+    store.node.propose(clone_of(snapshot, "clone", None)).unwrap();
+    store.node.propose(nbd_model::encode_close_session(SESSION, nbd_model::Epoch(1))).unwrap();
+    store.volume = store.node.prepare("clone", chunks * CHUNK_BYTES).unwrap();
+    store.seq = 0;
+    store.change(Op::Trim { offset: 0, len: chunks * CHUNK_BYTES });
+    store.node.checkpoint().unwrap();
+    let page = |after| store.node.reader.stored().digests(Some(after), usize::MAX).unwrap();
+    let [last] = page((parent, ChunkIndex(chunks)))[..] else { panic!("the page has no end") };
+    assert_eq!(last.first.0, PAGE_CHUNKS_MAX as u64 - DIGEST_CHUNKS);
+    assert_eq!(page((last.volume, last.first)), []);
 }

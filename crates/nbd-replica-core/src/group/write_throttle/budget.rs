@@ -27,9 +27,29 @@ pub(super) struct PassBudget {
     /// Bytes of writes that the replica may replay from the log after this pass.
     replay_bytes_max: u64,
     written_bytes: u64,
-    /// Total size of the chunks that the writes have changed.
-    changed_bytes: u64,
-    changed: HashSet<(VolumeId, u64)>,
+    changed: ChangedChunks,
+}
+
+/// Counts the chunks that writes have changed.
+#[derive(Debug, Default)]
+pub(super) struct ChangedChunks {
+    pub(super) count: u64,
+    remembered: HashSet<(VolumeId, u64)>,
+}
+
+impl ChangedChunks {
+    pub(super) fn record_write(&mut self, volume: VolumeId, offset: u64, bytes: u64) {
+        for chunk in offset / CHUNK_BYTES..offset.saturating_add(bytes).div_ceil(CHUNK_BYTES) {
+            if self.remembered.len() == REMEMBERED_CHUNKS_MAX {
+                self.remembered.clear();
+            }
+            self.count += u64::from(self.remembered.insert((volume, chunk)));
+        }
+    }
+
+    const fn bytes(&self) -> u64 {
+        self.count * CHUNK_BYTES
+    }
 }
 
 impl PassBudget {
@@ -39,14 +59,7 @@ impl PassBudget {
 
     pub(super) fn record_write(&mut self, volume: VolumeId, offset: u64, bytes: u64) {
         self.written_bytes += bytes;
-        for chunk in offset / CHUNK_BYTES..offset.saturating_add(bytes).div_ceil(CHUNK_BYTES) {
-            if self.changed.len() == REMEMBERED_CHUNKS_MAX {
-                self.changed.clear();
-            }
-            if self.changed.insert((volume, chunk)) {
-                self.changed_bytes += CHUNK_BYTES;
-            }
-        }
+        self.changed.record_write(volume, offset, bytes);
     }
 
     /// Whether the writes are ahead of a pass that has sent `sent` bytes. The backlog can take
@@ -60,11 +73,11 @@ impl PassBudget {
         let planned = self.replay_bytes_max.max(backlog_bytes) / 4 * 3;
         let outruns_log = u128::from(self.written_bytes) * u128::from(self.pass_bytes)
             > u128::from(planned) * u128::from(sent.min(self.pass_bytes));
-        outruns_log && self.changed_bytes.saturating_sub(self.written_bytes) > sent / 4
+        outruns_log && self.changed.bytes().saturating_sub(self.written_bytes) > sent / 4
     }
 
     pub(super) const fn is_worth_replaying(&self) -> bool {
-        self.written_bytes / OVERWRITES_MAX <= self.changed_bytes
+        self.written_bytes / OVERWRITES_MAX <= self.changed.bytes()
     }
 
     pub(super) const fn fits_log(&self) -> bool {

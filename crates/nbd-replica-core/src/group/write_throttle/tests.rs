@@ -59,6 +59,20 @@ fn throttle_after(now: Instant, rate: u64, passes: &[u64]) -> WriteThrottle {
     throttle
 }
 
+#[test]
+fn the_next_pass_has_each_written_chunk_once() {
+    let now = Instant::now();
+    let throttle = throttle_after(now, MIB, &[0]);
+    for _ in 0..3 {
+        throttle.record_write(VolumeId(1), 0, MIB);
+    }
+    let written_after = |upto| throttle.chunks_written_after(id(2), LogIndex(upto));
+    assert_eq!((written_after(100), written_after(50)), (Some(16), None));
+    let pass = Pass { since: LogIndex(100), upto: LogIndex(200), bytes: MIB };
+    throttle.begin_pass(now, id(2), pass, false);
+    assert_eq!(written_after(200), Some(0));
+}
+
 fn limit(throttle: &WriteThrottle) -> Option<u64> {
     *throttle.limit.borrow()
 }

@@ -155,6 +155,9 @@ impl ProgressMeter {
             let mut count = self.count.lock();
             count.pass.done += bytes;
             count.pass.step = 0;
+            // The announced size of a large pass is an estimate.
+            count.pass.total = count.pass.total.max(count.pass.done);
+            count.total = count.total.max(count.pass.total);
         }
         self.publish();
     }
@@ -266,6 +269,14 @@ mod tests {
         let total = meter.end();
         assert_eq!((total.bytes, total.received), (500, 200));
         assert_eq!(*published.borrow(), None);
+    }
+
+    #[test]
+    fn a_pass_can_outgrow_its_announced_size() {
+        let meter = ProgressMeter::new(ShardId(0));
+        meter.begin_pass(0);
+        meter.finish_step(500);
+        assert_eq!(meter.end().bytes, 500);
     }
 
     #[test]

@@ -34,7 +34,7 @@ use crate::repair::chunk_service::{
 /// Timeout of a call for one page. A source with a busy disk takes about 100 ms.
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Timeout until a snapshot begins. The source may first run a checkpoint and measure the changes.
+/// Timeout until a snapshot begins. The source may first run a checkpoint.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(120);
 
 /// Maximum gap between two messages of a fetch or a snapshot.
