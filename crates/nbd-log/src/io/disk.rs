@@ -100,6 +100,9 @@ pub trait DiskFile: Send + Sync + Debug {
     /// contents of `buf` are then unspecified.
     fn try_read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool>;
 
+    /// Starts to load the range into the page cache, so that the disk gets several reads at once.
+    fn prefetch(&self, _offset: u64, _len: u64) {}
+
     /// Evicts the range from the page cache, so that the next read goes to the disk.
     ///
     /// Use this after a checksum mismatch, because the copy on disk may be intact. Dirty pages stay

@@ -327,6 +327,12 @@ impl DiskFile for OpenFile {
         }
     }
 
+    fn prefetch(&self, offset: u64, len: u64) {
+        let _call = self.load.call();
+        // The read that follows reports any error.
+        _ = rustix::fs::fadvise(&self.cached, offset, NonZeroU64::new(len), Advice::WillNeed);
+    }
+
     fn evict_cached(&self, offset: u64, len: u64) {
         if let Err(error) = evict_cached(&self.cached, offset, len) {
             tracing::debug!(path = %self.path.display(), %error, "page cache eviction failed");

@@ -168,6 +168,7 @@ impl Batch {
         let mut order: Vec<_> =
             (0..self.jobs.len()).filter_map(|at| Some((source(at)?, at))).collect();
         order.sort_unstable();
+        self.prefetch(base);
         let follows = |a: &((u8, u64), usize), b: &((u8, u64), usize)| {
             a.0.0 == b.0.0 && a.0.1 + BLOCK_BYTES == b.0.1 && a.1 + 1 == b.1
         };
@@ -184,6 +185,21 @@ impl Batch {
             was_read(read, out)?;
         }
         Ok(())
+    }
+
+    /// Submits the reads of all moved chunks together. After a snapshot, each scattered write moves
+    /// a chunk, and the disk would otherwise get one read at a time.
+    fn prefetch(&self, base: &Base) {
+        for jobs in self.jobs.chunk_by(|a, b| a.chunk == b.chunk) {
+            let mut offsets = jobs.iter().filter_map(|job| match job.origin {
+                BlockOrigin::Data { offset, .. } => Some(offset),
+                BlockOrigin::Log(_) | BlockOrigin::Zeroes => None,
+            });
+            if let Some(first) = offsets.next() {
+                let last = offsets.next_back().unwrap_or(first);
+                base.data().prefetch(first, last + BLOCK_BYTES - first);
+            }
+        }
     }
 
     fn store(&self, base: &Base, speed: Speed) -> Result<(), CheckpointError> {
