@@ -13,6 +13,7 @@
 //! [`shares`] checks the bounds of limits and fair shares, and [`backup`] those of backups.
 //! [`growth`] measures a join and a repair, and [`scale`] what more nodes gain.
 //! [`pgbench`] runs a database through a real kernel, and [`encryption`] encrypted claims.
+//! [`terabytes`] measures what must not grow with the stored data.
 //! [`groups`] checks the bounds of snapshot groups.
 //! [`migration`] checks the bounds of a live migration.
 //! [`network`] and [`catch_up`] put each node on its own host, in a network namespace.
@@ -52,6 +53,7 @@ mod spread;
 mod sweeper;
 mod system;
 mod table;
+mod terabytes;
 mod tls;
 mod tracing;
 mod versus;
@@ -128,6 +130,8 @@ enum Measurement {
     Tls(tls::Args),
     /// The cost of snapshots, clones and rollback, against their bounds.
     Snapshots(snapshots::Args),
+    /// Pauses, comparisons, resyncs and starts with hundreds of GiB, and small writes.
+    Terabytes(terabytes::Args),
     /// Snapshots of several busy volumes at one instant, against their bounds.
     Groups(groups::Args),
     /// Limits of volumes and fair shares, against their bounds.
@@ -187,6 +191,7 @@ fn main() -> Result<()> {
         Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
         Some(Measurement::Tls(args)) => tls::run(&args, &paths),
         Some(Measurement::Snapshots(args)) => snapshots::run(&args, &paths),
+        Some(Measurement::Terabytes(args)) => terabytes::run(&args, &paths),
         Some(Measurement::Groups(args)) => groups::run(&args, &paths),
         Some(Measurement::Shares(args)) => shares::run(&args, &paths),
         Some(Measurement::Backup(args)) => backup::run(&args, &paths),
