@@ -35,11 +35,15 @@ impl FormatLevel {
 
     /// Adds the wanted copies and the recovery numbers of shards to the map, the fills of
     /// volumes, queues of writers, and snapshot groups: `meta.redb` 9, shard snapshot 8, and
-    /// commands from 41 on.
+    /// the commands 41 to 50.
     pub const HEALING: Self = Self(7);
 
+    /// Lets the chunks of a deleted or rolled back volume outlast their checkpoint: `meta.redb` 10
+    /// and shard snapshot 9.
+    pub const ENDED_BRANCHES: Self = Self(8);
+
     /// The highest level that this release supports.
-    pub const LATEST: Self = Self::HEALING;
+    pub const LATEST: Self = Self::ENDED_BRANCHES;
 
     /// A level for tests of upgrades, which no release supports.
     pub const TRIAL: Self = Self::LATEST.next();

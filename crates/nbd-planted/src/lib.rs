@@ -295,6 +295,14 @@ faults! {
         OverlayChangesMissed = "overlay-changes-missed",
         /// A replica keeps its map of changed regions, which lacks the entries that a resync skips.
         StaleChangeMap = "stale-change-map",
+        /// Only the memory lists an ended branch, so a restart leaks its chunks.
+        EndNotStored = "end-not-stored",
+        /// A resync sends the chunks of an ended branch, which the receiver never frees.
+        EndedChunksSent = "ended-chunks-sent",
+        /// The reclaim of an ended branch preserves chunks for snapshots that are deleted.
+        EndedChunksKept = "ended-chunks-kept",
+        /// A checkpoint removes all chunks of an ended branch, however many there are.
+        EndInCheckpoint = "end-in-checkpoint",
         /// A purge that arrives after an undelete still frees the volume.
         LatePurgeDeletes = "late-purge-deletes",
         /// Commands can attach and change a deleted volume that is kept.

@@ -184,6 +184,7 @@ pub(crate) struct CheckpointMetrics {
     slots: Gauge,
     backlog: Gauge,
     available: Gauge,
+    freeing: Gauge,
 }
 
 impl CheckpointMetrics {
@@ -196,6 +197,7 @@ impl CheckpointMetrics {
             slots: gauge!("log_slot_bytes"),
             backlog: gauge!("backlog_bytes"),
             available: gauge!("store_available_bytes"),
+            freeing: gauge!("store_freeing_bytes"),
         }
     }
 
@@ -212,5 +214,6 @@ impl CheckpointMetrics {
         self.live.set(float(segments.live_bytes()));
         self.max.set(float(segments.bytes_max()));
         self.available.set(float(space.available_bytes()));
+        self.freeing.set(float(space.freeing_bytes()));
     }
 }

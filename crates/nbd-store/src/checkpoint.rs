@@ -16,8 +16,8 @@
 //! 3 forces recovery to replay at least up to A. Otherwise replay could stop before an entry whose
 //! block is already in the data file.
 //!
-//! A deleted volume is an ordinary range of holes, as long as the largest volume. The checkpoint
-//! frees its slots in transactions of bounded size.
+//! A deleted volume is an ordinary range of holes, as long as the largest volume. From format level
+//! 8 on, the checkpoint frees only its first slots; see `ended.rs`.
 //!
 //! If slots run out or a transaction reaches its size limit, steps 4 to 7 run for the work so far,
 //! with the old applied index. This frees the retired slots for the remaining work. Such an
@@ -42,6 +42,7 @@
 
 mod allocate;
 mod batch;
+mod ended;
 mod error;
 mod histories;
 mod hosting;
@@ -81,16 +82,19 @@ use self::pace::Steps;
 pub use self::pace::{Pace, PacePlan, Progress, Speed};
 pub use self::prune::PruneScan;
 use self::receive::ResyncState;
-use self::work::{WorkItem, WorkList};
+use self::work::{LeftWork, WorkList};
 use crate::chunk::Base;
 use crate::chunk::database::snapshots::{self, ReclaimProgress, VersionCounts, VersionTable};
 use crate::chunk::database::{self, ChunkTable, CountChanges, MetadataError};
-use crate::chunk::history::KnownReferences;
+use crate::chunk::history::{BranchEnd, KnownReferences};
 use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot};
 use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
 use crate::dirty::DirtyLog;
-use crate::limits::{CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_BYTES_MIN};
+use crate::limits::{
+    CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_BYTES_MIN,
+    RECLAIM_VERSIONS_MAX,
+};
 use crate::members::Members;
 use crate::overlay::LayerStack;
 use crate::recovery::newer_vote;
@@ -107,6 +111,8 @@ pub struct CheckpointReport {
     pub applied: BTreeMap<ShardId, LogIndex>,
     /// Number of chunks that were changed or removed.
     pub chunks: u64,
+    /// The most chunks of deleted or rolled back volumes that one transaction has removed.
+    pub ended_chunks_max: usize,
     /// Blocks written.
     pub blocks: u64,
     /// Bytes written.
@@ -188,6 +194,10 @@ pub struct Checkpointer {
     references: BTreeMap<ShardId, KnownReferences>,
     /// The branches whose reclaim is not finished, as of the last durable transaction.
     reclaims: BTreeMap<VolumeId, ReclaimProgress>,
+    /// The ended branches that may still have current versions, likewise; see `ended.rs`.
+    ended: BTreeMap<VolumeId, BranchEnd>,
+    /// See [`Checkpointer::set_step_rows`].
+    step_rows: usize,
     /// The shards that are receiving a resync.
     receiving: BTreeMap<ShardId, ResyncState>,
     /// The source whose chunks the open transaction takes; see `sources.rs`.
@@ -214,6 +224,7 @@ pub(crate) struct CheckpointerParts {
     pub(crate) members: BTreeMap<ShardId, Arc<Members>>,
     pub(crate) references: BTreeMap<ShardId, KnownReferences>,
     pub(crate) reclaims: BTreeMap<VolumeId, ReclaimProgress>,
+    pub(crate) ended: BTreeMap<VolumeId, BranchEnd>,
     pub(crate) slots: SlotMap,
     pub(crate) log: LogReader,
     pub(crate) segments: Arc<SegmentPool>,
@@ -255,6 +266,8 @@ struct TransactionState {
     /// Work items started plus chunks removed. `changes_max` limits this count.
     changes: usize,
     changes_max: usize,
+    /// The removed rows of ended branches.
+    ended_rows: usize,
     /// Only a checkpoint may use the slots that are set aside for the log, because it ends loans.
     is_checkpoint: bool,
     /// The data file cannot grow any further.
@@ -287,14 +300,13 @@ impl Checkpointer {
         } = parts;
         let (dirty, space, log_bytes) = (parts.dirty, parts.space, parts.log_bytes);
         space.set_slots(&slots);
-        space.set_reclaimable(!parts.reclaims.is_empty());
         if parts.references.values().any(|known| !known.references.is_empty()) {
             space.note_snapshots();
         }
         let gauge = CheckpointGauge { dirty, space, log_bytes };
         let (batch, counts) = (Batch::default(), CountChanges::new());
         let (receiving, failed) = (BTreeMap::new(), false);
-        Self {
+        let this = Self {
             disk,
             base,
             shards,
@@ -314,6 +326,8 @@ impl Checkpointer {
             new_shards: Vec::new(),
             references: parts.references,
             reclaims: parts.reclaims,
+            ended: parts.ended,
+            step_rows: RECLAIM_VERSIONS_MAX,
             receiving,
             source: None,
             demanded_slots: 0,
@@ -321,7 +335,9 @@ impl Checkpointer {
             cannot_punch: false,
             level_max: parts.level_max,
             failed,
-        }
+        };
+        this.report_reclaimable();
+        this
     }
 
     /// Returns a gauge from which other threads can read the backlog.
@@ -538,7 +554,7 @@ impl Checkpointer {
         let mut pass = 0;
         let mut work = WorkList::new(work::all(&frozen, pass));
         // Work that found no slot is retried, but only if this pass retired a slot.
-        let (mut deferred, mut any_retired) = (Vec::new(), false);
+        let (mut left, mut any_retired) = (LeftWork::default(), false);
         loop {
             let txn = self.base.database().write()?;
             let mut progress = TransactionState {
@@ -546,7 +562,7 @@ impl Checkpointer {
                 is_checkpoint: true,
                 ..TransactionState::default()
             };
-            self.place_all(&txn, &mut work, &mut deferred, &mut progress, &mut steps, report)?;
+            self.place_all(&txn, &mut work, &mut left, &mut progress, &mut steps, report)?;
             // If no other replica can restore the chunk, keeping the log would only fill it.
             let restorable =
                 progress.partly_damaged_shards.iter().any(|id| freeze.has_other_members(*id));
@@ -555,11 +571,13 @@ impl Checkpointer {
                     chunks: std::mem::take(&mut report.damaged),
                 });
             }
+            report.ended_chunks_max = report.ended_chunks_max.max(progress.ended_rows);
             any_retired |= self.slots.has_retired();
             let list_ends = work.is_empty();
-            let pass_ends = list_ends && deferred.is_empty();
+            let pass_ends = list_ends && left.deferred.is_empty();
             let is_last = pass_ends && pass + 1 >= passes;
-            let lacks_slots = list_ends && !pass_ends && !any_retired;
+            let may_free = any_retired || !left.postponed.is_empty();
+            let lacks_slots = list_ends && !pass_ends && !may_free;
             let lacks_rows = progress.has_space_for_holes == Some(false);
             if lacks_slots && !lacks_rows && !self.has_reclaimable() {
                 return Err(CheckpointError::NoSpace);
@@ -574,6 +592,7 @@ impl Checkpointer {
             let metadata = if is_last { Some(self.put_metadata(&txn, freeze)?) } else { None };
             self.put_new_shards(&txn, if is_last { &new } else { &[] })?;
             let queued = if is_last { self.queue_parents(&txn, freeze)? } else { BTreeMap::new() };
+            let ended = self.list_ended(&txn, if is_last { &left.postponed } else { &[] })?;
             if !is_last {
                 freeze.mark_partly_flushed();
             }
@@ -584,6 +603,7 @@ impl Checkpointer {
                 self.members.extend(members.map(|(id, members)| (id, Arc::clone(members))));
                 self.adopt_new_shards(new)?;
                 self.publish(freeze, progress, true)?;
+                self.ends_changed(ended);
                 self.release_parents(freeze, queued);
                 return Ok(stored);
             }
@@ -597,7 +617,7 @@ impl Checkpointer {
                 pass += 1;
                 work = WorkList::new(work::all(&frozen, pass));
             } else if list_ends {
-                work = WorkList::new(std::mem::take(&mut deferred).into_iter());
+                work = std::mem::take(&mut left).retry();
             }
             any_retired &= !list_ends;
         }
@@ -608,7 +628,7 @@ impl Checkpointer {
         &mut self,
         txn: &WriteTransaction,
         work: &mut WorkList<'a>,
-        deferred: &mut Vec<WorkItem<'a>>,
+        left: &mut LeftWork<'a>,
         progress: &mut TransactionState,
         steps: &mut Steps<'_>,
         report: &mut CheckpointReport,
@@ -624,7 +644,8 @@ impl Checkpointer {
                 match self.place(&mut table, &mut versions, &item, progress, report)? {
                     PlacementResult::Placed => {}
                     PlacementResult::Partly(rest) => work.put_back(rest),
-                    PlacementResult::OutOfSlots => deferred.push(item),
+                    PlacementResult::Postponed(rest) => left.postponed.push(rest),
+                    PlacementResult::OutOfSlots => left.deferred.push(item),
                 }
             }
             let written = self.batch.write(&self.base, &self.log, speed)?;

@@ -44,6 +44,7 @@ use crate::checkpoint::{CheckpointError, Checkpointer, CheckpointerParts};
 use crate::chunk::Base;
 use crate::chunk::database::snapshots::ReclaimProgress;
 use crate::chunk::database::{self, Database, MetadataError};
+use crate::chunk::history::BranchEnd;
 use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
 use crate::dirty::DirtyLog;
@@ -316,7 +317,8 @@ impl NodeStore {
         let replayed = scans.values().filter_map(ShardScan::first_position).min();
         dirty.start(replayed.unwrap_or_else(|| segments.next_position()));
 
-        let LastCheckpoint { base, records, mut metadata, slots, reclaims, deleted } = checkpoint;
+        let LastCheckpoint { base, records, mut metadata, slots, reclaims, ended, deleted } =
+            checkpoint;
         let members = metadata.iter().map(|(id, of)| (*id, Arc::clone(&of.members))).collect();
         let references = metadata.iter().map(|(id, of)| (*id, of.known_references())).collect();
         let gate = Arc::new(PinGate::default());
@@ -367,6 +369,7 @@ impl NodeStore {
             members,
             references,
             reclaims,
+            ended,
             slots,
             log: log_reader.clone(),
             segments: Arc::clone(&segments),
@@ -428,6 +431,7 @@ struct LastCheckpoint {
     slots: SlotMap,
     deleted: BTreeSet<ShardId>,
     reclaims: BTreeMap<VolumeId, ReclaimProgress>,
+    ended: BTreeMap<VolumeId, BranchEnd>,
 }
 
 impl LastCheckpoint {
@@ -476,7 +480,7 @@ impl LastCheckpoint {
             let supported = members.level.check(options.level_max);
             supported.map_err(|source| OpenError::Level { shard, source })?;
         }
-        let reclaims = database.reclaims()?;
+        let (reclaims, ended) = (database.reclaims()?, database.ended_branches()?);
         let base = Arc::new(Base::new(database, data, options.meta_cache_bytes)?);
         base.database().started();
         let records = contents.shards.iter().copied().collect();
@@ -487,6 +491,7 @@ impl LastCheckpoint {
             metadata: Metadata::by_shard(contents, |id| owners.shard_of(id))?,
             slots,
             reclaims,
+            ended,
             deleted,
         })
     }

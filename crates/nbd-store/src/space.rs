@@ -143,8 +143,10 @@ pub struct SpaceGauge {
     checkpoint_lacks_space: AtomicBool,
     /// A shard of the node has had a snapshot since the start, so trims may need slots.
     has_snapshots: AtomicBool,
-    /// Deleted snapshots may still occupy slots, so the next checkpoint may free some.
+    /// Deleted snapshots or volumes may still occupy slots, so the next checkpoint may free some.
     is_reclaimable: AtomicBool,
+    /// See [`Self::freeing_bytes`].
+    freeing_slots: AtomicU64,
 }
 
 impl fmt::Debug for SpaceGauge {
@@ -279,6 +281,7 @@ impl SpaceGauge {
             checkpoint_lacks_space: AtomicBool::new(false),
             has_snapshots: AtomicBool::new(false),
             is_reclaimable: AtomicBool::new(false),
+            freeing_slots: AtomicU64::new(0),
         };
         gauge.refresh()?;
         Ok(gauge)
@@ -563,12 +566,20 @@ impl SpaceGauge {
         }
     }
 
-    /// Records whether deleted snapshots may still occupy slots.
-    pub(crate) fn set_reclaimable(&self, is_reclaimable: bool) {
+    /// Records whether reclaim has work, and how many slots it will free at least.
+    pub(crate) fn set_reclaimable(&self, is_reclaimable: bool, slots: u64) {
         self.is_reclaimable.store(is_reclaimable, Ordering::Relaxed);
+        self.freeing_slots.store(slots, Ordering::Relaxed);
     }
 
-    /// Whether deleted snapshots may still occupy slots.
+    /// The space that deleted volumes still occupy after their checkpoint. Omits the data of
+    /// snapshots, because only their reclaim finds out how much of it is unneeded.
+    #[must_use]
+    pub fn freeing_bytes(&self) -> u64 {
+        self.freeing_slots.load(Ordering::Relaxed) * CHUNK_BYTES
+    }
+
+    /// Whether deleted snapshots or volumes may still occupy slots.
     pub(crate) fn is_reclaimable(&self) -> bool {
         self.is_reclaimable.load(Ordering::Relaxed)
     }

@@ -127,6 +127,9 @@ pub enum FailureKind {
     /// A checkpoint pauses while writers wait for the space that it frees.
     #[error("node {node} paces a checkpoint although its log slows writers down")]
     PacedWithFullLog { node: usize },
+    /// The work of a checkpoint grows with the size of a deleted or rolled back volume.
+    #[error("a checkpoint of node {node} removes {rows} rows of ended branches in one step")]
+    CheckpointTooLong { node: usize, rows: usize },
     /// A replica stays behind while clients write, although all faults are healed.
     #[error("node {node} does not catch up while clients write: {state}")]
     StaysBehind { node: usize, state: String },

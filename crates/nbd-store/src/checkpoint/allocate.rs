@@ -20,6 +20,8 @@ pub(super) enum PlacementResult<'a> {
     Placed,
     /// This remainder comes next, perhaps in the next transaction.
     Partly(WorkItem<'a>),
+    /// This remainder is left to reclaim, unless the checkpoint lacks slots.
+    Postponed(WorkItem<'a>),
     /// The item needs a slot, and none is free. Or it needs a hole row, and the disk is full.
     OutOfSlots,
 }
@@ -44,7 +46,7 @@ impl Checkpointer {
         match work {
             // A trim frees its whole chunks here. The trim of a whole volume can take several
             // transactions.
-            WorkItem::Remove { volume, chunks, index } => {
+            WorkItem::Remove { volume, chunks, index, may_wait } => {
                 let mut max = progress.changes_max.saturating_sub(progress.changes);
                 if self.references[&self.base.shard_of(*volume)]
                     .references
@@ -53,6 +55,12 @@ impl Checkpointer {
                 {
                     // Preserving a chunk changes two tables.
                     max /= 2;
+                }
+                if *may_wait && !is_planted(Fault::EndInCheckpoint) {
+                    match self.step_rows.saturating_sub(progress.ended_rows) {
+                        0 => return Ok(PlacementResult::Postponed(work.clone())),
+                        left => max = max.min(left),
+                    }
                 }
                 let mut removed = Vec::new();
                 let collect = |chunk, stored| removed.push(((*volume, chunk), stored));
@@ -63,14 +71,17 @@ impl Checkpointer {
                 }
                 progress.changes += removed.len();
                 report.chunks += removed.len() as u64;
-                let rest = next.filter(|next| *next < chunks.end).map(|next| next..chunks.end);
-                Ok(rest.map_or(PlacementResult::Placed, |chunks| {
-                    PlacementResult::Partly(WorkItem::Remove {
-                        volume: *volume,
-                        chunks,
-                        index: *index,
-                    })
-                }))
+                progress.ended_rows += if *may_wait { removed.len() } else { 0 };
+                let Some(next) = next.filter(|next| *next < chunks.end) else {
+                    return Ok(PlacementResult::Placed);
+                };
+                let (volume, index, may_wait) = (*volume, *index, *may_wait);
+                let rest = WorkItem::Remove { volume, chunks: next..chunks.end, index, may_wait };
+                Ok(if may_wait {
+                    PlacementResult::Postponed(rest)
+                } else {
+                    PlacementResult::Partly(rest)
+                })
             }
             WorkItem::Zero { volume, chunk, index } => {
                 let key = (*volume, *chunk);

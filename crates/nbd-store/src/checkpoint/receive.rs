@@ -27,6 +27,7 @@ use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
 
 use super::batch::write_with_fallback;
+use super::ended::EndChanges;
 use super::{CheckpointError, Checkpointer, FormError, ReceiveError, TransactionState, data_error};
 use crate::chunk::Target;
 use crate::chunk::database::{self, ChunkTable, MetadataError, snapshots};
@@ -169,12 +170,14 @@ impl Checkpointer {
         self.prepare(formation.level)?;
         self.claim(shard, &formation.lineage)?;
         let record = ShardRecord { replica: Some(formation.replica), ..self.records[&shard] };
-        self.attempt(|this| {
+        let ended = self.attempt(|this| {
             let txn = this.base.database().write()?;
             database::put_shard(&txn, shard, &record)?;
             database::put_members(&txn, shard, &members)?;
-            txn.commit().map_err(MetadataError::from)
+            let ended = this.forget_ended(&txn, shard)?;
+            txn.commit().map(|()| ended).map_err(MetadataError::from)
         })?;
+        self.ends_changed(ended);
         self.records.insert(shard, record);
         self.members.insert(shard, Arc::clone(&members));
         let mut state = target.state.write();
@@ -626,9 +629,12 @@ impl Checkpointer {
         let txn = self.base.database().write()?;
         let changed = self.remove_chunk_rows(&txn, stray.iter().copied())?;
         // A new replica may belong to a recovered group, whose entries reuse the indexes.
-        if is_new_replica {
+        let ended = if is_new_replica {
             database::sources::remove_sources(&txn, shard)?;
-        }
+            self.forget_ended(&txn, shard)?
+        } else {
+            EndChanges::new()
+        };
         let ids = self.base.ids_of(shard);
         self.replace_state(&txn, shard, &record, &metadata)?;
         let queued = self.queue_all(&txn, shard)?;
@@ -640,6 +646,7 @@ impl Checkpointer {
         self.members.insert(shard, Arc::clone(&metadata.members));
         self.references.insert(shard, metadata.known_references());
         self.reclaims_changed(queued);
+        self.ends_changed(ended);
         if !metadata.snapshots.is_empty() {
             self.gauge.space.note_snapshots();
         }

@@ -32,15 +32,15 @@ const LAST_CHUNK: ChunkIndex = ChunkIndex(u64::MAX);
 type ReclaimChanges = BTreeMap<VolumeId, Option<ReclaimProgress>>;
 
 impl Checkpointer {
-    /// Whether deleted snapshots may still occupy slots that [`Self::reclaim`] frees. A deletion
-    /// counts from the next checkpoint on.
+    /// Whether deleted snapshots or ended branches may still have rows for [`Self::reclaim`]. A
+    /// deletion counts from the next checkpoint on.
     #[must_use]
     pub fn has_reclaimable(&self) -> bool {
-        !self.reclaims.is_empty()
+        !self.reclaims.is_empty() || !self.ended.is_empty()
     }
 
-    /// Frees slots of deleted snapshots in one transaction, and returns their number. Checks at
-    /// most [`RECLAIM_VERSIONS_MAX`] versions, and needs no free slot.
+    /// Frees slots of deleted snapshots and of ended branches, and returns their number. Checks at
+    /// most [`RECLAIM_VERSIONS_MAX`] versions of each kind, and needs no free slot.
     ///
     /// Each checkpoint takes one such step, and more if it lacks slots. Call this between
     /// checkpoints while [`Self::has_reclaimable`] holds, to free the rest sooner.
@@ -54,9 +54,12 @@ impl Checkpointer {
 
     /// See [`Self::reclaim`].
     pub(super) fn reclaim_step(&mut self) -> Result<u64, CheckpointError> {
-        if !self.has_reclaimable() {
-            return Ok(0);
-        }
+        let of_branches = if self.ended.is_empty() { 0 } else { self.reclaim_ended()? };
+        let of_snapshots = if self.reclaims.is_empty() { 0 } else { self.reclaim_versions()? };
+        Ok(of_branches + of_snapshots)
+    }
+
+    fn reclaim_versions(&mut self) -> Result<u64, CheckpointError> {
         let (unneeded, changes) = self.find_unneeded(self.changes_max()?)?;
         let txn = self.base.database().write()?;
         for (branch, progress) in &changes {
@@ -224,7 +227,14 @@ impl Checkpointer {
                 None => self.reclaims.remove(&branch),
             };
         }
-        self.gauge.space.set_reclaimable(self.has_reclaimable());
+        self.report_reclaimable();
+    }
+
+    /// Tells the gauge what waits for reclaim.
+    pub(super) fn report_reclaimable(&self) {
+        let unneeded = self.ended.iter().filter(|(_, end)| end.until == LogIndex::ZERO);
+        let slots = unneeded.map(|(branch, _)| self.base.counts().of(*branch)).sum();
+        self.gauge.space.set_reclaimable(self.has_reclaimable(), slots);
     }
 
     /// The version that a snapshot needs if entry `change` replaces `stored`.

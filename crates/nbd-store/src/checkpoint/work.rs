@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use nbd_model::{ChunkIndex, LogIndex, VolumeId};
+use nbd_model::{ChunkIndex, FormatLevel, LogIndex, VolumeId};
 use nbd_planted::{Fault, is_planted};
 
 use crate::chunk::Target;
@@ -14,8 +14,8 @@ use crate::shard::state::FrozenState;
 pub(super) enum WorkItem<'a> {
     /// Frees the chunks of a trim, a write-zeroes that allows holes, or a shrunk or deleted volume.
     /// Keeps chunks that already contain entry `index` or a later one, such as chunks fetched from
-    /// another replica.
-    Remove { volume: VolumeId, chunks: Range<ChunkIndex>, index: LogIndex },
+    /// another replica. With `may_wait`, the branch has ended, and reclaim can do the work.
+    Remove { volume: VolumeId, chunks: Range<ChunkIndex>, index: LogIndex, may_wait: bool },
     /// The whole chunk becomes allocated zeroes.
     Zero { volume: VolumeId, chunk: ChunkIndex, index: LogIndex },
     /// Individual blocks of the chunk changed. Only a branch that began with a parent has
@@ -61,6 +61,22 @@ pub(super) struct WorkList<'a> {
     rest: Box<dyn Iterator<Item = WorkItem<'a>> + 'a>,
 }
 
+/// The work items that a checkpoint has put aside.
+#[derive(Default)]
+pub(super) struct LeftWork<'a> {
+    /// The items of this pass that found no slot.
+    pub(super) deferred: Vec<WorkItem<'a>>,
+    /// The remaining removals of ended branches.
+    pub(super) postponed: Vec<WorkItem<'a>>,
+}
+
+impl<'a> LeftWork<'a> {
+    /// Another step of the removals, which may free slots, and then the items that need slots.
+    pub(super) fn retry(self) -> WorkList<'a> {
+        WorkList::new(self.postponed.into_iter().chain(self.deferred))
+    }
+}
+
 impl<'a> WorkList<'a> {
     pub(super) fn new(work: impl Iterator<Item = WorkItem<'a>> + 'a) -> Self {
         let mut rest: Box<dyn Iterator<Item = WorkItem<'a>> + 'a> = Box::new(work);
@@ -97,13 +113,15 @@ pub(super) fn all<'a, 'f>(
 fn freeing(frozen: &FrozenState, pass: usize) -> impl Iterator<Item = WorkItem<'_>> {
     frozen.overlay.pass(pass).flat_map(|(volume, layer)| {
         let ancestors = frozen.overlay.ancestors(volume).filter(|_| !layer.is_retired());
+        let may_wait =
+            layer.is_retired() && frozen.metadata.members.level >= FormatLevel::ENDED_BRANCHES;
         let ranges = layer.cleared().filter(|(_, range)| range.kind == ZeroKind::Hole);
         let ranges = ranges.flat_map(move |(start, range)| {
             layer.pieces(start, range).map(move |(chunks, own)| {
                 let index =
                     if is_planted(Fault::CopiedChunkDeleted) { range.last_index } else { own };
                 let Some(ancestors) = ancestors else {
-                    return WorkItem::Remove { volume, chunks, index };
+                    return WorkItem::Remove { volume, chunks, index, may_wait };
                 };
                 let (branch, action) = (volume, RangeAction::Trim);
                 WorkItem::Range(BranchRange { branch, chunks, index, action, layer, ancestors })

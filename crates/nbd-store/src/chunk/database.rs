@@ -13,13 +13,14 @@
 //! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
 //! [`snapshots`] has the tables that only a store with snapshots contains. `claims`, [`redirects`],
-//! [`deleted`], [`sources`] and [`timelines`] have further ones.
+//! [`deleted`], [`ended`], [`sources`] and [`timelines`] have further ones.
 //!
 //! Commits have two phases and include redb's allocator state ("quick repair"). This costs one more
 //! sync per commit, but avoids a scan of the whole file after a crash.
 
 mod claims;
 pub(crate) mod deleted;
+pub(crate) mod ended;
 pub(crate) mod format;
 pub(crate) mod redirects;
 pub(crate) mod snapshots;

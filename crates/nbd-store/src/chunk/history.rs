@@ -41,6 +41,13 @@ pub(crate) struct Version {
     pub(crate) meta: ChunkMeta,
 }
 
+/// The end of a branch whose current versions are yet to be removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct BranchEnd {
+    /// The newest referenced index of the branch when it ended, or 0.
+    pub(crate) until: LogIndex,
+}
+
 /// The referenced indexes: for each branch, the log indexes whose content must stay readable.
 /// Clones share the set until one of them changes.
 #[derive(Debug, Clone, Default)]
@@ -58,6 +65,16 @@ impl Version {
     /// The indexes of the snapshots that have this content.
     pub(crate) const fn span(&self) -> RangeInclusive<LogIndex> {
         self.meta.last_index..=self.until
+    }
+}
+
+impl BranchEnd {
+    /// The preserved version that a current one turns into, if any. `newest` is the chunk's newest
+    /// preserved version, which an interrupted checkpoint may have made from the same content.
+    pub(crate) fn preserve(self, current: ChunkMeta, newest: Option<&Version>) -> Option<Version> {
+        let Self { until } = self;
+        let is_preserved = newest.is_some_and(|newest| newest.until >= until);
+        (current.last_index < until && !is_preserved).then_some(Version { until, meta: current })
     }
 }
 

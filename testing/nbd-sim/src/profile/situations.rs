@@ -171,6 +171,7 @@ impl Profile {
             only_flattens: false,
             renames: false,
             raises_level: false,
+            step_rows: None,
         });
     }
 

@@ -27,6 +27,8 @@ pub struct SnapshotProfile {
     pub renames: bool,
     /// The shards begin below the level of snapshots, and are raised after half of the requests.
     pub raises_level: bool,
+    /// Ended branches outlast their checkpoint, and one step removes this many of their rows.
+    pub step_rows: Option<usize>,
 }
 
 impl Profile {
@@ -40,6 +42,7 @@ impl Profile {
             only_flattens: false,
             renames: false,
             raises_level: rng.chance(200_000),
+            step_rows: None,
         };
         self.snapshots = self.snapshots.or_else(|| rng.chance(SNAPSHOTS_PPM).then_some(drawn));
         if self.snapshots.is_some() && !self.has_direct_writes() && rng.chance(DIRECT_WRITES_PPM) {
@@ -47,6 +50,9 @@ impl Profile {
         }
         if let Some(snapshots) = self.snapshots.as_mut().filter(|it| !it.only_flattens) {
             snapshots.renames = rng.chance(300_000);
+        }
+        if let Some(snapshots) = &mut self.snapshots {
+            snapshots.step_rows = rng.chance(500_000).then(|| rng.random_range(1..=2));
         }
     }
 
@@ -60,6 +66,12 @@ impl Profile {
     #[must_use]
     pub const fn has_direct_writes(&self) -> bool {
         self.large_writes_ppm > 0
+    }
+
+    /// See [`SnapshotProfile::step_rows`].
+    #[must_use]
+    pub fn step_rows(&self) -> Option<usize> {
+        self.snapshots?.step_rows
     }
 
     /// The format level at which the shards are formed.
@@ -77,6 +89,7 @@ impl Profile {
     #[must_use]
     pub const fn last_level(&self) -> FormatLevel {
         match self.snapshots {
+            Some(SnapshotProfile { step_rows: Some(_), .. }) => FormatLevel::ENDED_BRANCHES,
             _ if self.migrates || self.takes_groups || self.local_reads => FormatLevel::HEALING,
             Some(SnapshotProfile { renames: true, .. }) => FormatLevel::GROWTH,
             _ if self.has_direct_writes() => FormatLevel::DIRECT_WRITES,

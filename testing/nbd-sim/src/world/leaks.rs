@@ -12,6 +12,9 @@ use crate::failure::FailureKind;
 /// More checkpoints than the reclaim of any run needs.
 const ROUNDS_MAX: usize = 20;
 
+/// The further steps after each of these checkpoints, if a step removes only a row or two.
+const STEPS_PER_ROUND: usize = 100;
+
 impl World {
     /// Takes a step between checkpoints that frees slots of deleted snapshots, if there are any.
     pub(super) fn reclaim(&mut self, n: usize) {
@@ -30,6 +33,9 @@ impl World {
     pub(super) fn settle(&mut self, n: usize) {
         for _ in 0..ROUNDS_MAX {
             self.checkpoint(n);
+            if self.profile.step_rows().is_some() {
+                (0..STEPS_PER_ROUND).for_each(|_| self.reclaim(n));
+            }
             let running = self.nodes[n].running.as_ref();
             if running.is_none_or(|running| !running.checkpointer.has_reclaimable()) {
                 return;

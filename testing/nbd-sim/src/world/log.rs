@@ -204,12 +204,19 @@ impl World {
         let plan = running.checkpointer.pace_plan();
         let slows_writers =
             running.segments.live_bytes() > running.segments.ordinary_bytes_max() / 5 * 4;
+        let step_rows = self.profile.step_rows().unwrap_or(usize::MAX);
         let mut is_paced = false;
         let mut step =
             |progress| is_paced |= plan.speed(progress, Duration::ZERO) != Some(Speed::Full);
         match running.checkpointer.run_paced(&mut step) {
             Ok(_) if is_paced && slows_writers => {
                 self.fail(FailureKind::PacedWithFullLog { node: n })
+            }
+            Ok(report) if report.ended_chunks_max > step_rows => {
+                self.fail(FailureKind::CheckpointTooLong {
+                    node: n,
+                    rows: report.ended_chunks_max,
+                });
             }
             Ok(report) => {
                 self.count("checkpoints");

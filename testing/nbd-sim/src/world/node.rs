@@ -277,7 +277,7 @@ impl World {
             log,
             log_reader,
             segments,
-            checkpointer,
+            mut checkpointer,
             space,
             identity,
             lock,
@@ -285,6 +285,9 @@ impl World {
             ..
         } = store;
         space.set_backlog_bytes_max(self.profile.backlog_bytes);
+        if let Some(rows) = self.profile.step_rows() {
+            checkpointer.set_step_rows(rows);
+        }
         node.running = Some(Box::new(RunningNode {
             log,
             log_reader,

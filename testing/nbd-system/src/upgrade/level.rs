@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use super::Version::{New, Old};
 use super::cluster::{End, MixedCluster};
 
-const TARGET_LEVEL: u64 = 7;
+const TARGET_LEVEL: u64 = 8;
 
 /// The version of the metadata database at [`TARGET_LEVEL`], which the release does not know.
-const LOCKED_FORMAT: &str = "format version 9";
+const LOCKED_FORMAT: &str = "format version 10";
 
 /// The exit code of `nbdctl` for a conflict.
 const CONFLICT: i32 = 3;
@@ -62,15 +62,12 @@ pub(super) fn raise(cluster: &MixedCluster, from: u64) {
             other => panic!("level 1 has no single writers: {other:?}"),
         }
     }
-    let too_new: &[&str] = match from {
-        ..6 => &["volume", "create", "limited", "--iops=100"],
-        _ => &["cluster", "set", "--replicas=3"],
-    };
-    let output = cluster.try_nbdctl(New, too_new);
-    let names_remedy = [&output.stdout, &output.stderr]
-        .iter()
-        .any(|text| String::from_utf8_lossy(text).contains("nbdctl cluster upgrade"));
-    assert!(output.status.code() == Some(CONFLICT) && names_remedy, "{output:?}");
+    match from {
+        ..6 => check_too_new(cluster, &["volume", "create", "limited", "--iops=100"]),
+        6 => check_too_new(cluster, &["cluster", "set", "--replicas=3"]),
+        // Level 8 adds no command.
+        _ => {}
+    }
     for (arguments, level) in [(&CHECK[..], from), (&CHECK, from), (&RAISE, TARGET_LEVEL)] {
         let report = cluster.nbdctl(New, arguments);
         check_level(cluster, &report, level);
@@ -78,6 +75,15 @@ pub(super) fn raise(cluster: &MixedCluster, from: u64) {
     }
     let id = cluster.nbdctl(New, &["cluster", "id"]);
     assert_eq!(id["id"].as_str().map(str::len), Some(32), "{id}");
+}
+
+/// Checks that a command of a higher level fails, and names the remedy.
+fn check_too_new(cluster: &MixedCluster, arguments: &[&str]) {
+    let output = cluster.try_nbdctl(New, arguments);
+    let names_remedy = [&output.stdout, &output.stderr]
+        .iter()
+        .any(|text| String::from_utf8_lossy(text).contains("nbdctl cluster upgrade"));
+    assert!(output.status.code() == Some(CONFLICT) && names_remedy, "{output:?}");
 }
 
 /// Checks that the release refuses a replica's data directory, and that the new version still

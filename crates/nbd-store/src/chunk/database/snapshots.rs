@@ -13,16 +13,18 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range, RangeInclusive};
 
 use nbd_model::{ChunkIndex, IdRanges, LogIndex, ShardId, VolumeId};
+use nbd_planted::{Fault, is_planted};
 use redb::{
     Key, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTable, Table,
     TableDefinition, Value, WriteTransaction,
 };
 
+use super::ended::EndedReader;
 use super::{
     ChunkReader, CountChanges, Database, MetadataError, checkpointed, id_keys, put_counts_in,
     read_counts, rows_or_error,
 };
-use crate::chunk::history::{self, Version};
+use crate::chunk::history::{self, BranchEnd, Version};
 use crate::chunk::meta::{CHUNK_META_BYTES, ChunkKey, ChunkMeta};
 use crate::chunk::record::{seal, unseal};
 use crate::tables::snapshots::{SnapshotChanges, SnapshotRecord, Snapshots};
@@ -55,9 +57,10 @@ pub(crate) struct HistoryReader {
     pub(crate) applied: LogIndex,
     pub(crate) current: ChunkReader,
     preserved: Option<ReadOnlyTable<VersionKey, VersionValue>>,
+    ended: EndedReader,
 }
 
-/// All rows of one chunk.
+/// All rows of one chunk. In an ended branch, they are the rows that its reclaim will leave.
 pub(crate) struct StoredHistory {
     pub(crate) key: ChunkKey,
     pub(crate) current: Option<ChunkMeta>,
@@ -99,6 +102,18 @@ impl VersionCounts {
     }
 }
 
+impl StoredHistory {
+    /// Hides from other replicas how far the reclaim of an ended branch has come.
+    fn after(mut self, end: Option<BranchEnd>) -> Self {
+        if let Some(end) = end
+            && let Some(current) = self.current.take()
+        {
+            self.versions.extend(end.preserve(current, self.versions.last()));
+        }
+        self
+    }
+}
+
 impl ReclaimProgress {
     /// A scan that has not begun.
     pub(crate) const START: Self = Self { next: ChunkIndex(0), repeats: false };
@@ -123,7 +138,8 @@ impl Database {
     pub(crate) fn read_histories(&self, shard: ShardId) -> Result<HistoryReader, MetadataError> {
         let txn = self.0.begin_read()?;
         let (applied, current) = (checkpointed(&txn, shard)?, self.chunk_reader(&txn)?);
-        Ok(HistoryReader { applied, current, preserved: open_if_present(&txn, PRESERVED)? })
+        let (preserved, ended) = (open_if_present(&txn, PRESERVED)?, EndedReader::new(&txn)?);
+        Ok(HistoryReader { applied, current, preserved, ended })
     }
 
     /// The number of preserved versions in each branch. Omits branches that have none.
@@ -213,21 +229,54 @@ impl HistoryReader {
         shard: ShardId,
         after: Option<ChunkKey>,
     ) -> impl Iterator<Item = Result<StoredHistory, MetadataError>> {
+        let preserved = self.shard_versions(shard, key_after(after));
+        self.join(self.current.shard_chunks(shard, after), preserved)
+    }
+
+    /// Like [`Self::shard_histories`], for the chunks of one branch from `first` through `last`.
+    pub(crate) fn histories(
+        &self,
+        branch: VolumeId,
+        (first, last): (ChunkIndex, ChunkIndex),
+    ) -> Result<impl Iterator<Item = Result<StoredHistory, MetadataError>>, MetadataError> {
+        let current = self.current.range(branch, &(first..last.next()))?;
+        let current = current.map(move |row| row.map(|(chunk, meta)| ((branch, chunk), meta)));
+        Ok(self.join(current, self.versions((branch, first), (branch, last))?))
+    }
+
+    /// Groups the ascending rows of both tables by their chunks.
+    fn join(
+        &self,
+        current: impl Iterator<Item = Result<(ChunkKey, ChunkMeta), MetadataError>>,
+        preserved: impl Iterator<Item = Result<(ChunkKey, Version), MetadataError>>,
+    ) -> impl Iterator<Item = Result<StoredHistory, MetadataError>> {
         /// An error has no key, so it comes first.
         fn key_of<T>(row: &Result<(ChunkKey, T), MetadataError>) -> Option<ChunkKey> {
             row.as_ref().ok().map(|(key, _)| *key)
         }
-        let mut current = self.current.shard_chunks(shard, after).peekable();
-        let mut preserved = self.shard_versions(shard, key_after(after)).peekable();
+        let (mut current, mut preserved) = (current.peekable(), preserved.peekable());
         let mut next = move || {
             let keys = [current.peek().map(key_of), preserved.peek().map(key_of)];
             let Some(key) = keys.into_iter().flatten().min() else { return Ok(None) };
             let current = current.next_if(|row| key_of(row) == key).transpose()?.map(|row| row.1);
             let versions = std::iter::from_fn(|| preserved.next_if(|row| key_of(row) == key));
             let versions = versions.map(|row| row.map(|row| row.1)).collect::<Result<_, _>>()?;
-            Ok(key.map(|key| StoredHistory { key, current, versions }))
+            let Some(key) = key else { return Ok(None) };
+            Ok(Some(StoredHistory { key, current, versions }.after(self.end_of(key.0)?)))
         };
         std::iter::from_fn(move || next().transpose())
+    }
+
+    /// All versions of one chunk.
+    pub(crate) fn history(&self, key: ChunkKey) -> Result<StoredHistory, MetadataError> {
+        let (current, versions) = (self.current.chunk(key)?, self.versions_of(key)?);
+        Ok(StoredHistory { key, current, versions }.after(self.end_of(key.0)?))
+    }
+
+    /// The end of `branch`, if its rows in [`Self::current`] only wait for reclaim. Snapshots may
+    /// read these rows, but other replicas must not see them as current versions.
+    pub(crate) fn end_of(&self, branch: VolumeId) -> Result<Option<BranchEnd>, MetadataError> {
+        Ok(self.ended.end_of(branch)?.filter(|_| !is_planted(Fault::EndedChunksSent)))
     }
 
     /// The preserved versions of one chunk, oldest first.

@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::StoredShard;
 use crate::chunk::database::MetadataError;
-use crate::chunk::database::snapshots::HistoryReader;
+use crate::chunk::database::snapshots::{HistoryReader, StoredHistory};
 use crate::chunk::history::{KnownReferences, Version};
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
@@ -74,9 +74,12 @@ impl StoredShard<'_> {
         chunks: Range<ChunkIndex>,
     ) -> Result<Vec<ChunkDigest>, ReadError> {
         let Some(chunks) = self.cut_range(branch, chunks) else { return Ok(Vec::new()) };
-        let reader = self.shard.base.database().read()?;
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
         let mut found = Vec::new();
-        for row in reader.range(branch, &chunks)? {
+        if reader.end_of(branch)?.is_some() {
+            return Ok(found);
+        }
+        for row in reader.current.range(branch, &chunks)? {
             let (chunk, meta) = row?;
             let (last_index, digest) = (meta.last_index, digest_of(&meta));
             found.extend((!meta.is_hole()).then_some(ChunkDigest { chunk, last_index, digest }));
@@ -195,27 +198,26 @@ fn range_digest(
     rows: &mut usize,
 ) -> Result<(RangeDigest, bool), MetadataError> {
     let (first, last) = (ChunkIndex(chunk.0 / DIGEST_CHUNKS * DIGEST_CHUNKS), last_in_range(chunk));
-    let (mut hash, mut newest) = (Xxh3::new(), None);
-    let mut add = |parts: &[u64], meta: &ChunkMeta| {
-        if !meta.is_hole() {
-            parts.iter().for_each(|part| hash.update(&part.to_le_bytes()));
+    let (mut hash, mut preserved, mut newest) = (Xxh3::new(), Vec::new(), None);
+    for history in reader.histories(branch, (first, last))? {
+        let StoredHistory { key: (_, chunk), current, versions } = history?;
+        *rows += 1 + versions.len();
+        if let Some(meta) = current.filter(|meta| !meta.is_hole()) {
+            let parts = [chunk.0, meta.last_index.0, digest_of(&meta)];
+            hash.update(parts.map(u64::to_le_bytes).as_flattened());
             newest = newest.max(Some(meta.last_index));
         }
-    };
-    for row in reader.current.range(branch, &(first..last.next()))? {
-        let (chunk, meta) = row?;
-        add(&[chunk.0, meta.last_index.0, digest_of(&meta)], &meta);
-        *rows += 1;
-    }
-    for row in reader.versions((branch, first), (branch, last))? {
-        let ((_, chunk), version @ Version { until, meta }) = row?;
-        if known.needs(branch, &version) {
-            let referenced = known.references.newest_before(branch, until.next());
-            let until = referenced.filter(|_| until <= known.as_of).unwrap_or(until);
-            add(&[chunk.0, meta.last_index.0, until.0, digest_of(&meta)], &meta);
+        for version @ Version { until, meta } in versions {
+            if !meta.is_hole() && known.needs(branch, &version) {
+                let referenced = known.references.newest_before(branch, until.next());
+                let until = referenced.filter(|_| until <= known.as_of).unwrap_or(until);
+                let parts = [chunk.0, meta.last_index.0, until.0, digest_of(&meta)];
+                preserved.extend(parts.map(u64::to_le_bytes));
+                newest = newest.max(Some(meta.last_index));
+            }
         }
-        *rows += 1;
     }
+    hash.update(preserved.as_flattened());
     let (is_empty, newest) = (newest.is_none(), newest.unwrap_or_default());
     Ok((RangeDigest { volume: branch, first, digest: hash.digest(), newest }, is_empty))
 }

@@ -40,7 +40,7 @@ impl StoredShard<'_> {
         // Take the pin first, so that no slot of the transaction is reused.
         let pin = Arc::clone(&self.shard.state.read().pin);
         let reader = self.shard.base.database().read_histories(self.shard.id)?;
-        let (current, versions) = (reader.current.chunk(key)?, self.needed_versions(&reader, key)?);
+        let StoredHistory { current, versions, .. } = self.needed_history(&reader, key)?;
         drop(reader);
         for Version { until, meta } in versions {
             let image = self.read_stored(&pin, key, meta)?;
@@ -115,14 +115,12 @@ impl StoredShard<'_> {
         key: ChunkKey,
         last_index: LogIndex,
     ) -> Result<Option<ChunkImage>, ReadError> {
-        if !self.is_valid_key(key.0, key.1) || self.shard.base.preserved_counts().of(key.0) == 0 {
+        if !self.is_valid_key(key.0, key.1) {
             return Ok(None);
         }
         let pin = Arc::clone(&self.shard.state.read().pin);
-        let reader = self.shard.base.database().read_histories(self.shard.id)?;
-        let version = reader.next_version(key, last_index)?;
-        drop(reader);
-        let found = version.filter(|version| version.meta.last_index == last_index);
+        let history = self.shard.base.database().read_histories(self.shard.id)?.history(key)?;
+        let found = history.versions.iter().find(|version| version.meta.last_index == last_index);
         found.map_or(Ok(None), |version| self.read_stored(&pin, key, version.meta))
     }
 
@@ -197,16 +195,11 @@ impl StoredShard<'_> {
         Ok(page)
     }
 
-    /// The version of a chunk without a current version, as in a manifest.
-    pub(super) fn stamp_of_trimmed(
-        &self,
-        key: ChunkKey,
-    ) -> Result<Option<LogIndex>, MetadataError> {
-        if self.shard.base.preserved_counts().of(key.0) == 0 {
-            return Ok(None);
-        }
+    /// The version of a chunk, as in a manifest.
+    pub(super) fn stamp(&self, key: ChunkKey) -> Result<Option<LogIndex>, MetadataError> {
         let reader = self.shard.base.database().read_histories(self.shard.id)?;
-        Ok(stamp_of(reader.current.chunk(key)?, self.needed_versions(&reader, key)?.last()))
+        let StoredHistory { current, versions, .. } = self.needed_history(&reader, key)?;
+        Ok(stamp_of(current, versions.last()))
     }
 
     /// The newest entry that the data file shows: a change, or a snapshot with a preserved version.
@@ -239,7 +232,7 @@ impl StoredShard<'_> {
             return Ok(false);
         }
         let reader = self.shard.base.database().read_histories(self.shard.id)?;
-        Ok(!self.needed_versions(&reader, key)?.is_empty())
+        Ok(!self.needed_history(&reader, key)?.versions.is_empty())
     }
 
     /// Adds a key for each version of the chunks after `after`, until `max` versions were seen.
@@ -264,15 +257,15 @@ impl StoredShard<'_> {
         Ok(None)
     }
 
-    /// The preserved versions of a chunk, oldest first, without those that wait for reclaim.
-    fn needed_versions(
+    /// The versions of a chunk, without those that wait for reclaim.
+    fn needed_history(
         &self,
         reader: &HistoryReader,
         key: ChunkKey,
-    ) -> Result<Vec<Version>, MetadataError> {
-        let mut versions = reader.versions_of(key)?;
-        self.retain_needed(key.0, &mut versions);
-        Ok(versions)
+    ) -> Result<StoredHistory, MetadataError> {
+        let mut history = reader.history(key)?;
+        self.retain_needed(key.0, &mut history.versions);
+        Ok(history)
     }
 
     fn retain_needed(&self, branch: VolumeId, versions: &mut Vec<Version>) {

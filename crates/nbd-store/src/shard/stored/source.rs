@@ -191,12 +191,7 @@ impl StoredShard<'_> {
         chunk: ChunkIndex,
         last_index: LogIndex,
     ) -> Result<bool, ReadError> {
-        let stored = self.chunk_meta((volume, chunk))?;
-        let stamp = match stored {
-            Some(meta) => Some(meta.last_index),
-            None => self.stamp_of_trimmed((volume, chunk))?,
-        };
-        Ok(stamp == Some(last_index))
+        Ok(self.stamp((volume, chunk))? == Some(last_index))
     }
 
     /// Reads a block for a replica whose own copy is damaged. Prefers a preserved version of
@@ -266,8 +261,16 @@ impl StoredShard<'_> {
         self.shard.base.shard_of(volume) == self.shard.id && chunk.0 < CHUNKS_PER_VOLUME_MAX
     }
 
-    fn chunk_meta(&self, (volume, chunk): ChunkKey) -> Result<Option<ChunkMeta>, MetadataError> {
-        let metas = self.shard.base.load(volume, [chunk])?;
+    fn chunk_meta(
+        &self,
+        target: Target,
+        chunk: ChunkIndex,
+    ) -> Result<Option<ChunkMeta>, MetadataError> {
+        // Check before loading, because a branch leaves the list together with its last row.
+        if target.index.is_none() && self.shard.base.database().has_ended(target.branch)? {
+            return Ok(None);
+        }
+        let metas = self.shard.base.load_in(self.shard.id, target, [chunk])?;
         Ok(metas.into_iter().find_map(|(_, meta)| meta))
     }
 
@@ -329,12 +332,7 @@ impl StoredShard<'_> {
             let changed = changed.max();
             (Arc::clone(&state.pin), target, sources, changed, ancestry)
         };
-        let stored = self
-            .shard
-            .base
-            .load_in(self.shard.id, target, [chunk])?
-            .pop()
-            .and_then(|(_, meta)| meta);
+        let stored = self.chunk_meta(target, chunk)?;
         let Some(last_index) = stored.map(|meta| meta.last_index).max(changed) else {
             return Ok(None);
         };

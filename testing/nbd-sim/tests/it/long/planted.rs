@@ -91,6 +91,10 @@ cases! {
         earlier_source_ignored: "sources", 53;
         early_check: "groups", 11;
         early_reclaim: "histories", 11;
+        end_in_checkpoint: "snapshots", 1;
+        end_not_stored: "snapshots", 1;
+        ended_chunks_kept: "snapshots", 1;
+        ended_chunks_sent: "histories", 1;
         flatten_unnoticed: "flattens", 82;
         hold_trusted: "groups", 1;
         late_purge_deletes: "snapshots", 5;
@@ -132,8 +136,9 @@ fn check(name: &str, profile: &str, first: u64, takes_snapshots: bool) {
         let drawn = Profile::named(profile, seed).expect("the profile exists");
         let large_writes_ppm = if profile == "direct" { drawn.large_writes_ppm } else { 0 };
         let renames = matches!(plant, Fault::DeletedVolumeUsable | Fault::LatePurgeDeletes);
+        let step_rows = name.starts_with("end").then_some(1);
         let snapshots = drawn.snapshots.filter(|_| takes_snapshots);
-        let snapshots = snapshots.map(|drawn| SnapshotProfile { renames, ..drawn });
+        let snapshots = snapshots.map(|drawn| SnapshotProfile { renames, step_rows, ..drawn });
         Profile { large_writes_ppm, snapshots, ..drawn }
     };
     let Some((seed, failure)) = first_failure(plant, first, draw) else {

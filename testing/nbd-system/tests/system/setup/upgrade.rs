@@ -60,7 +60,7 @@ mod long {
             traffic.iter().for_each(Traffic::make_progress);
             // This machine runs the new version. The next one runs the old, until the last round.
             let next = (index + 1) % site.machines.len();
-            site.check_health();
+            site.check_health(Some(if next == 0 { "upgrade_pending" } else { "versions_differ" }));
             site.check_clients();
             site.check_receiver();
             site.back_up(next, "archive");
@@ -74,7 +74,7 @@ mod long {
         (0..site.backups.len()).for_each(|backup| site.check_restore(1, backup));
         site.machines[2].run(&["ca", "renew"]);
         site.check_clients();
-        site.check_health();
+        site.check_health(None);
         for mut load in traffic.map(Traffic::stop) {
             load.verify(&target(&site.web.dir.join("tls"), &site.machines[0])).unwrap();
             load.check_history().unwrap();
@@ -175,9 +175,9 @@ mod long {
             }
         }
 
-        fn check_health(&self) {
-            let is_mixed = self.machines.iter().any(|machine| machine.program.is_some());
-            let is_expected = |warning: &Value| is_mixed && warning["kind"] == "versions_differ";
+        /// Accepts only warnings of the kind `expected`.
+        fn check_health(&self, expected: Option<&str>) {
+            let is_expected = |warning: &Value| expected.is_some_and(|it| warning["kind"] == it);
             for machine in &self.machines {
                 wait_for("health without warnings", || {
                     let output = machine.nbdctl(&["health", "--json"]).output().unwrap();
