@@ -10,11 +10,11 @@ use redb::WriteTransaction;
 
 use super::receive::{Former, ImageBuffer};
 use super::{CheckpointError, Checkpointer, ReceiveError, TransactionState};
-use crate::chunk::database::snapshots::VersionTable;
+use crate::chunk::database::snapshots::{StoredHistory, VersionTable};
 use crate::chunk::database::{self, MetadataError};
 use crate::chunk::history::Version;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
-use crate::limits::VERSIONS_PER_CHANGE;
+use crate::limits::{RECLAIM_VERSIONS_MAX, VERSIONS_PER_CHANGE};
 use crate::transfer::{ChunkHistory, ChunkImage, SourceIndexes};
 
 impl Checkpointer {
@@ -159,21 +159,29 @@ impl Checkpointer {
     pub(super) fn remove_some_histories(
         &mut self,
         shard: ShardId,
-        (mut after, through): (Option<ChunkKey>, Option<ChunkKey>),
+        (after, through): (Option<ChunkKey>, Option<ChunkKey>),
         is_absent: impl Fn(ChunkKey) -> bool,
     ) -> Result<(u64, bool), CheckpointError> {
-        let (max, mut keys) = (self.histories_max()?, Vec::new());
+        let max = self.changes_max()?.min(RECLAIM_VERSIONS_MAX);
+        let (mut keys, mut changes, mut more) = (Vec::new(), 0, false);
         let reader = self.base.database().read_histories(shard)?;
-        while keys.len() < max
-            && let Some(key) = reader.next_in_shard(shard, after)?
-            && through.is_none_or(|through| key <= through)
-        {
-            keys.extend(is_absent(key).then_some(key));
-            after = Some(key);
+        for history in reader.shard_histories(shard, after) {
+            let StoredHistory { key, versions, .. } = history?;
+            if through.is_some_and(|through| key > through) {
+                break;
+            }
+            if is_absent(key) {
+                changes += 1 + versions.len().div_ceil(VERSIONS_PER_CHANGE);
+                more = changes > max && !keys.is_empty();
+                if more {
+                    break;
+                }
+                keys.push(key);
+            }
         }
         drop(reader);
         self.remove_histories(&keys)?;
-        Ok((keys.len() as u64, keys.len() == max))
+        Ok((keys.len() as u64, more))
     }
 
     /// The number of histories that the next transaction can remove, however long they are.

@@ -254,7 +254,29 @@ impl Checkpointer {
         next: Option<ChunkKey>,
         present: &[ChunkRun],
     ) -> Result<u64, ReceiveError> {
-        let source = source.into();
+        let (source, mut all_removed) = (source.into(), 0);
+        loop {
+            let (removed, more) = self.remove_absent_step(shard, source, after, next, present)?;
+            all_removed += removed;
+            if !more {
+                return Ok(all_removed);
+            }
+        }
+    }
+
+    /// One transaction of [`Self::remove_absent`]. Also returns whether another must follow.
+    /// Checkpoints may run between two steps, because each step begins at `after`.
+    ///
+    /// # Errors
+    /// As [`Self::remove_absent`].
+    pub fn remove_absent_step(
+        &mut self,
+        shard: ShardId,
+        source: SourceIndexes,
+        after: Option<ChunkKey>,
+        next: Option<ChunkKey>,
+        present: &[ChunkRun],
+    ) -> Result<(u64, bool), ReceiveError> {
         self.reject_stale_source(shard, source.upto.index)?;
         self.receiving.entry(shard).or_default();
         let mut present = present.to_vec();
@@ -264,20 +286,13 @@ impl Checkpointer {
             let run = at.checked_sub(1).map(|at| present[at]);
             run.is_none_or(|run| run.volume != volume || run.end <= chunk)
         };
-        let mut all_removed = 0;
-        loop {
-            let (removed, more) = self.attempt_from(shard, source, |this| {
-                this.remove_some(shard, (after, next), is_absent)
-            })?;
-            all_removed += removed;
-            if !more {
-                break;
-            }
-        }
-        if let Some(receiving) = self.receiving.get_mut(&shard) {
+        let (removed, more) = self.attempt_from(shard, source, |this| {
+            this.remove_some(shard, (after, next), is_absent)
+        })?;
+        if !more && let Some(receiving) = self.receiving.get_mut(&shard) {
             receiving.checked(after, next);
         }
-        Ok(all_removed)
+        Ok((removed, more))
     }
 
     /// Removes chunks that the source of a resync had listed and no longer has. Durable on
@@ -325,12 +340,7 @@ impl Checkpointer {
         if self.base.has_versions(shard) {
             return self.remove_some_histories(shard, keys, is_absent);
         }
-        let (max, mut found) = (self.changes_max()?, 0);
-        let is_next = |key| {
-            let removes = found < max && is_absent(key);
-            found += usize::from(removes);
-            removes
-        };
+        let max = self.changes_max()?;
         let txn = self.base.database().write()?;
         let mut changed = Vec::new();
         let mut table = database::chunk_table(&txn)?;
@@ -338,7 +348,8 @@ impl Checkpointer {
             &mut table,
             self.base.ids_of(shard),
             keys,
-            is_next,
+            max,
+            is_absent,
             |key, stored| {
                 self.slots.retire(stored.slot);
                 changed.push((key, None));

@@ -33,6 +33,22 @@ impl Checkpointer {
         shard: ShardId,
         formation: &Formation,
     ) -> Result<RecoveredShard, FormError> {
+        loop {
+            if let Some(emptied) = self.reset_step(shard, formation)? {
+                return Ok(emptied);
+            }
+        }
+    }
+
+    /// A bounded part of [`Self::reset`]. Returns `None` while chunks remain.
+    ///
+    /// # Errors
+    /// As [`Self::reset`].
+    pub fn reset_step(
+        &mut self,
+        shard: ShardId,
+        formation: &Formation,
+    ) -> Result<Option<RecoveredShard>, FormError> {
         let target = self.find(shard).ok_or(FormError::UnknownShard)?;
         let members = Members::from_formation(formation).ok_or(FormError::Invalid)?;
         let (old, applied) = {
@@ -49,8 +65,8 @@ impl Checkpointer {
         } else if applied != LogIndex::ZERO {
             return Err(FormError::AlreadyFormed);
         }
-        while self.attempt(|this| this.remove_some(shard, (None, None), |_| true))?.1 {}
-        Ok(self.without_entries(target))
+        let (_, more) = self.attempt(|this| this.remove_some(shard, (None, None), |_| true))?;
+        Ok((!more).then(|| self.without_entries(target)))
     }
 
     /// Describes a shard whose log has no entry after its checkpoint.

@@ -555,20 +555,23 @@ pub(crate) fn remove_chunks(
     Ok(last.filter(|_| count == max).map(ChunkIndex::next))
 }
 
-/// Removes the chunks of `ids` in `(after, through]` that `is_absent` selects, and calls `removed`
-/// for each.
+/// Removes up to `max` chunks of `ids` in `(after, through]` that `is_absent` selects, and calls
+/// `removed` for each. Reads no row after the last of them.
 pub(crate) fn remove_absent(
     table: &mut ChunkTable<'_>,
     ids: Arc<IdRanges>,
     (after, through): (Option<ChunkKey>, Option<ChunkKey>),
+    mut max: usize,
     mut is_absent: impl FnMut(ChunkKey) -> bool,
     mut removed: impl FnMut(ChunkKey, ChunkMeta),
 ) -> Result<(), MetadataError> {
     let key = |(volume, chunk): (u64, u64)| (VolumeId(volume), ChunkIndex(chunk));
     let ChunkTable { rows, counts } = table;
     for bounds in shard_keys(ids, after, through) {
-        for row in rows.extract_from_if::<(u64, u64), _>(bounds, |at, _| is_absent(key(at)))? {
+        let absent = rows.extract_from_if::<(u64, u64), _>(bounds, |at, _| is_absent(key(at)))?;
+        for row in absent.take(max) {
             let (at, value) = row?;
+            max -= 1;
             let key = key(at.value());
             removed(key, decode_chunk(key, value.value())?);
             *counts.entry(key.0).or_default() -= i64::from(ChunkMeta::has_slot(value.value()));
@@ -776,11 +779,31 @@ mod tests {
             &mut table,
             IdRanges::created_by(SHARD).into(),
             (None, None),
+            usize::MAX,
             only_a,
             |_, _| (),
         )
         .unwrap();
         assert_eq!(table.close(), [(a, 0), (b, 1)].into());
+    }
+
+    // Bug: each step read all remaining rows, so emptying a shard took quadratic time.
+    #[test]
+    fn a_step_of_a_removal_reads_only_its_own_rows() {
+        let database = open(&MemoryDisk::new(1)).unwrap();
+        let txn = database.write().unwrap();
+        let (mut table, volume) = (chunk_table(&txn).unwrap(), VolumeId::new(SHARD, 1));
+        for chunk in 0..100 {
+            put_chunk(&mut table, (volume, ChunkIndex(chunk)), Some(&chunk_in_slot(chunk)))
+                .unwrap();
+        }
+        let (ids, mut read) = (IdRanges::created_by(SHARD).into(), 0);
+        let is_absent = |_| {
+            read += 1;
+            true
+        };
+        remove_absent(&mut table, ids, (None, None), 10, is_absent, |_, _| ()).unwrap();
+        assert_eq!((read, table.close()), (10, [(volume, 90)].into()));
     }
 
     #[test]

@@ -35,16 +35,17 @@ pub struct EmptyShard {
 
 type JobReply<T, E> = oneshot::Sender<Result<T, E>>;
 
-/// An operation on the store that only the checkpoint thread may perform.
+/// An operation on the store that only the checkpoint thread may perform. No checkpoint runs
+/// meanwhile, so work that grows with the stored data must come as several operations.
 enum StoreOperation {
     Form(ShardId, Box<Formation>, JobReply<(), FormError>),
-    Reset(ShardId, Box<Formation>, JobReply<Box<RecoveredShard>, FormError>),
+    Reset(ShardId, Box<Formation>, JobReply<Option<Box<RecoveredShard>>, FormError>),
     Add(ShardId, Option<ShardOrigin>, JobReply<RecoveredShard, FormError>),
     Delete(ShardId, JobReply<(), FormError>),
     FormAnew(Box<EmptyShard>, JobReply<RecoveredShard, FormError>),
     Prepare(FormatLevel, JobReply<(), FormError>),
     WriteChunks(ShardId, SourceIndexes, Vec<ChunkHistory>, JobReply<(), ReceiveError>),
-    RemoveAbsent(ShardId, SourceChunks, LogIndex, JobReply<u64, ReceiveError>),
+    RemoveAbsent(ShardId, SourceChunks, LogIndex, JobReply<(u64, bool), ReceiveError>),
     Discard(ShardId, SourceIndexes, Vec<ChunkKey>, JobReply<(), ReceiveError>),
     Prune(PruneScan, JobReply<Option<PruneScan>, ReceiveError>),
     Install(ShardId, Box<InstallPlan>, JobReply<(), ReceiveError>),
@@ -73,9 +74,12 @@ impl CheckpointHandle {
         shard: ShardId,
         formation: Formation,
     ) -> Result<RecoveredShard, JobError<FormError>> {
-        self.run(|reply| StoreOperation::Reset(shard, Box::new(formation), reply))
-            .await
-            .map(|shard| *shard)
+        loop {
+            let step = |reply| StoreOperation::Reset(shard, Box::new(formation.clone()), reply);
+            if let Some(emptied) = self.run(step).await? {
+                return Ok(*emptied);
+            }
+        }
     }
 
     /// Durably adds an unformed shard. Only a root has no `origin`.
@@ -123,7 +127,15 @@ impl CheckpointHandle {
         absent: SourceChunks,
         applied: LogIndex,
     ) -> Result<u64, JobError<ReceiveError>> {
-        self.run(|reply| StoreOperation::RemoveAbsent(shard, absent, applied, reply)).await
+        let mut all_removed = 0;
+        loop {
+            let step = |reply| StoreOperation::RemoveAbsent(shard, absent.clone(), applied, reply);
+            let (removed, more) = self.run(step).await?;
+            all_removed += removed;
+            if !more {
+                return Ok(all_removed);
+            }
+        }
     }
 
     /// Durably removes chunks that a peer listed but no longer has.
@@ -204,7 +216,7 @@ impl CheckpointThread {
                 self.send_shard_result(done, reply, "forming a shard");
             }
             StoreOperation::Reset(shard, formation, reply) => {
-                let done = store.reset(shard, &formation).map(Box::new);
+                let done = store.reset_step(shard, &formation).map(|it| it.map(Box::new));
                 self.send_shard_result(done, reply, "emptying a shard");
             }
             StoreOperation::Add(shard, origin, reply) => {
@@ -234,7 +246,7 @@ impl CheckpointThread {
             StoreOperation::RemoveAbsent(shard, absent, applied, reply) => {
                 let SourceChunks { upto, after, next, present } = absent;
                 let source = SourceIndexes { upto, applied };
-                let done = store.remove_absent(shard, source, after, next, &present);
+                let done = store.remove_absent_step(shard, source, after, next, &present);
                 self.send_result(done, reply, "removing chunks");
             }
             StoreOperation::Discard(shard, source, chunks, reply) => {
