@@ -11,6 +11,13 @@ pub const REQUESTS_IN_FLIGHT_MAX: usize = 128;
 /// Equals the session's result window, beyond which the state machine cannot detect duplicates.
 pub const MUTATIONS_IN_FLIGHT_MAX: usize = 256;
 
+/// The parts of a trim or write-zeroes have a multiple of this length. Only extended headers allow
+/// a longer request.
+pub const RANGE_PART_BYTES: u64 = 4 << 30;
+
+/// Maximum parts of a trim or write-zeroes. Half of the window remains for other requests.
+pub const RANGE_PARTS_MAX: u64 = MUTATIONS_IN_FLIGHT_MAX as u64 / 2;
+
 /// Maximum queued events of an attachment that answer no request: its end, a trace request, and a
 /// grant of credit between two revocations.
 pub const NOTIFICATIONS_MAX: usize = 5;

@@ -751,7 +751,9 @@ fn cost(command: &Command) -> (usize, u64) {
             (usize::try_from(last - first + 1).unwrap_or(usize::MAX), len)
         }
         Command::Read { len, .. } => (0, len),
-        Command::Trim { .. } | Command::WriteZeroes { .. } => (1, 0),
+        Command::Trim { offset, len } | Command::WriteZeroes { offset, len, .. } => {
+            (write::range_parts(offset, len).len(), 0)
+        }
         Command::BlockStatus { len, req_one, .. } => (0, status_bytes(len, req_one)),
         _ => (0, 0),
     }
