@@ -152,12 +152,12 @@ impl CheckpointGauge {
     }
 
     /// Whether a checkpoint is due, because of the size of the log, the number of changed chunks,
-    /// or the number of new snapshots. Each changed chunk takes a few hundred bytes of memory.
+    /// long trims, or many new snapshots. Each changed chunk takes a few hundred bytes of memory.
     #[must_use]
     pub fn should_run(&self) -> bool {
         self.dirty_log_bytes() >= self.log_bytes
             || self.space.pending() >= self.log_bytes / 512
-            || self.dirty.has_many_layers()
+            || self.dirty.is_due()
     }
 }
 
@@ -474,7 +474,7 @@ impl Checkpointer {
         let log_bytes = self.dirty_log_bytes();
         self.gauge.dirty.start(self.gauge.dirty.newest());
         space.set_cleared(false);
-        self.gauge.dirty.set_many_layers(false);
+        self.gauge.dirty.set_due(false);
         for shard in &self.shards {
             let mut state = shard.state.write();
             let is_new = state.metadata.applied != self.records[&shard.id].applied;

@@ -10,8 +10,8 @@ use nbd_log::log::LogPosition;
 pub(crate) struct DirtyLog {
     newest: AtomicU64,
     frozen: AtomicU64,
-    /// A volume has so many layers in the active overlay that a checkpoint is due.
-    has_many_layers: AtomicBool,
+    /// A checkpoint is due, however short the log is.
+    is_due: AtomicBool,
 }
 
 impl DirtyLog {
@@ -36,13 +36,13 @@ impl DirtyLog {
         LogPosition(self.newest.load(Ordering::Relaxed))
     }
 
-    /// Records whether a volume has so many layers that a checkpoint is due.
-    pub(crate) fn set_many_layers(&self, has_many_layers: bool) {
-        self.has_many_layers.store(has_many_layers, Ordering::Relaxed);
+    /// Records whether many snapshots, long trims or a split make a checkpoint due.
+    pub(crate) fn set_due(&self, is_due: bool) {
+        self.is_due.store(is_due, Ordering::Relaxed);
     }
 
-    pub(crate) fn has_many_layers(&self) -> bool {
-        self.has_many_layers.load(Ordering::Relaxed)
+    pub(crate) fn is_due(&self) -> bool {
+        self.is_due.load(Ordering::Relaxed)
     }
 
     /// Bytes that the next checkpoint will cover.

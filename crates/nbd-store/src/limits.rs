@@ -125,6 +125,10 @@ pub const VERSIONS_PER_CHANGE: usize = 16;
 /// layer that reads must search, and a transaction to the checkpoint.
 pub const LAYERS_CHECKPOINT: usize = 8;
 
+/// Chunks in the trims and write-zeroes of a shard at which a checkpoint is due (4 GiB). They take
+/// almost no log, but each can cost the checkpoint a row.
+pub const RANGE_CHUNKS_CHECKPOINT: u64 = 65_536;
+
 /// Unflushed snapshots of one volume at which the leader should delay the next one. The store
 /// cannot reject that snapshot, because each replica makes its checkpoints at other times.
 pub const LAYERS_MAX: usize = 32;

@@ -109,6 +109,9 @@ pub(crate) struct Overlay {
     /// The most layers that snapshots have closed in any one volume.
     closed_max: usize,
     has_cleared: bool,
+    has_retired: bool,
+    /// The total length of all trims and write-zeroes, in chunks.
+    range_chunks: u64,
     /// The changes of deleted volumes. They are dropped with the overlay, because freeing them at
     /// once would stall the thread that applies entries.
     discarded: Vec<VolumeOverlay>,
@@ -442,6 +445,16 @@ impl Overlay {
         self.has_cleared
     }
 
+    /// The total length of all trims and write-zeroes, in chunks.
+    pub(crate) const fn range_chunks(&self) -> u64 {
+        self.range_chunks
+    }
+
+    /// Whether a volume was deleted or rolled back.
+    pub(crate) const fn has_retired(&self) -> bool {
+        self.has_retired
+    }
+
     /// Whether any run of whole chunks was cleared.
     pub(crate) fn has_ranges(&self) -> bool {
         self.volumes().any(|(_, layer)| !layer.cleared.is_empty())
@@ -494,6 +507,7 @@ impl Overlay {
         let (first, last) = (start.div_ceil(BLOCK_BYTES), whole_end(end, volume_size));
         if first < last {
             self.has_cleared = true;
+            self.range_chunks += (end - start) / CHUNK_BYTES;
             self.change(volume, |v| v.clear(index, first, last, ZeroKind::Hole));
         }
     }
@@ -510,6 +524,7 @@ impl Overlay {
         let (start, end) = (range.start(), range.end());
         let (first, last) = (start.div_ceil(BLOCK_BYTES), whole_end(end, volume_size));
         self.has_cleared |= kind == ZeroKind::Hole;
+        self.range_chunks += (end - start) / CHUNK_BYTES;
         self.change(volume, |v| {
             if first > last {
                 v.zero_part(index, range);

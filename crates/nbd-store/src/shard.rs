@@ -79,7 +79,7 @@ use self::state::ShardState;
 use self::unknown::UnknownEntry;
 use crate::chunk::Base;
 use crate::dirty::DirtyLog;
-use crate::limits::LAYERS_CHECKPOINT;
+use crate::limits::{LAYERS_CHECKPOINT, RANGE_CHUNKS_CHECKPOINT};
 use crate::recovery::DecodeChange;
 use crate::space::SpaceGauge;
 
@@ -171,8 +171,11 @@ impl ShardWriter {
         if state.active.closed_max() > 0 {
             self.shard.space.note_snapshots();
         }
-        if state.active.closed_max() >= LAYERS_CHECKPOINT || !state.outgoing.is_empty() {
-            self.shard.dirty.set_many_layers(true);
+        if state.active.closed_max() >= LAYERS_CHECKPOINT
+            || state.active.range_chunks() >= RANGE_CHUNKS_CHECKPOINT
+            || !state.outgoing.is_empty()
+        {
+            self.shard.dirty.set_due(true);
         }
         drop(state);
         self.shard.dirty.advance(data_position.plus(entry.commands().len() as u64));

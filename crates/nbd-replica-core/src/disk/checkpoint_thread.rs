@@ -40,6 +40,7 @@ use super::blocked_checkpoint::BlockedCheckpoint;
 use crate::disk::failure::Failure;
 use crate::disk::pacer::Pacer;
 use crate::disk::prefill::{Prefiller, STEP_INTERVAL};
+use crate::disk::range_pace::RangePace;
 use crate::disk::space::recall::{RecallSignals, SlotRecall};
 use crate::disk::space::reclaim::ReclaimPace;
 use crate::disk::space::returns::SpaceReturns;
@@ -89,6 +90,7 @@ struct Shared {
     /// One permit for each free position in the job queue.
     job_permits: Arc<Semaphore>,
     recall: RecallSignals,
+    ranges: RangePace,
 }
 
 /// Requests checkpoints and submits jobs.
@@ -119,6 +121,7 @@ impl CheckpointHandle {
             is_stopping: AtomicBool::new(false),
             job_permits: Arc::new(Semaphore::new(JOBS_MAX)),
             recall: RecallSignals::default(),
+            ranges: RangePace::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -127,7 +130,11 @@ impl CheckpointHandle {
         &self.shared.recall
     }
 
-    fn is_idle(&self) -> bool {
+    pub(crate) fn range_pace(&self) -> &RangePace {
+        &self.shared.ranges
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
         let pending = self.shared.pending.lock();
         pending.requested == *self.shared.done.borrow() && !pending.stop && pending.jobs.is_empty()
     }
@@ -458,6 +465,7 @@ impl CheckpointThread {
         let plan = self.checkpointer.pace_plan();
         let mut pace = Pacer::new(plan, &must_hurry, &measure, &self.segments, prefiller);
         let lacked_space = self.space.checkpoint_lacks_space();
+        self.handle.range_pace().checkpoint_begins();
         match self.checkpointer.run_with_policy(policy, &mut pace) {
             Ok(report) => {
                 self.start_new_shards();

@@ -4,7 +4,9 @@ use nbd_log::io::MemoryDisk;
 use nbd_model::limits::CHUNK_BYTES;
 use nbd_model::{ChunkIndex, LogIndex, Outcome, VolumeId};
 use nbd_store::PassSize;
-use nbd_store::limits::{DIGEST_CHUNKS, MEASURED_PAGES_MAX, PAGE_CHUNKS_MAX, REGION_CHUNKS_MAX};
+use nbd_store::limits::{
+    DIGEST_CHUNKS, MEASURED_PAGES_MAX, PAGE_CHUNKS_MAX, RANGE_CHUNKS_CHECKPOINT, REGION_CHUNKS_MAX,
+};
 
 use crate::common::branches::clone_of;
 use crate::common::snapshots::{create, open};
@@ -115,4 +117,32 @@ fn a_page_of_digests_ends_among_hole_rows() {
     let [last] = page((parent, ChunkIndex(chunks)))[..] else { panic!("the page has no end") };
     assert_eq!(last.first.0, PAGE_CHUNKS_MAX as u64 - DIGEST_CHUNKS);
     assert_eq!(page((last.volume, last.first)), []);
+}
+
+// Bug: a follower collected the trims of 30 s, and then needed minutes for one checkpoint.
+#[test]
+fn long_trims_make_a_checkpoint_due() {
+    let mut store = Filled::with(10);
+    let len = RANGE_CHUNKS_CHECKPOINT / 2 * CHUNK_BYTES;
+    store.node.propose(nbd_model::encode_resize_volume(store.volume, None, len, true, 0)).unwrap();
+    for is_due in [false, true] {
+        store.change(Op::Trim { offset: 0, len });
+        assert_eq!(store.node.checkpointer.should_run(), is_due);
+    }
+    store.node.checkpoint().unwrap();
+    assert!(!store.node.checkpointer.should_run());
+}
+
+#[test]
+fn the_rows_of_a_trim_include_the_inherited_ones() {
+    let mut store = Filled::with(100);
+    let snapshot = store.snapshot("s");
+    store.node.propose(clone_of(snapshot, "clone", None)).unwrap();
+    store.change(Op::Trim { offset: 0, len: 40 * CHUNK_BYTES });
+    store.node.checkpoint().unwrap();
+    let clone = store.node.reader.volume_by_name("clone").unwrap().id;
+    let stored = store.node.reader.stored();
+    let rows = |id, chunks, max| stored.rows_to_trim(id, (0, chunks * CHUNK_BYTES), max).unwrap();
+    assert_eq!([40, 50].map(|chunks| rows(store.volume, chunks, 1000)), [0, 10]);
+    assert_eq!([1000, 70].map(|max| rows(clone, 100, max)), [100, 70]);
 }

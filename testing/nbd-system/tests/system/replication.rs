@@ -9,6 +9,7 @@
 //! - [`identity`]: data directories are swapped.
 //! - [`full_disk`]: followers have less space than the leader.
 //! - [`file_limit`]: the data file cannot grow as large as the disk.
+//! - [`long_ranges`]: trims of gigabytes.
 //! - [`isolation`]: an isolated node exits.
 //! - [`leader_metrics`]: metrics of writes and members.
 //! - [`members`]: replicas are removed and added.
@@ -31,6 +32,7 @@ mod identity;
 mod isolation;
 mod leader_metrics;
 mod local_reads;
+mod long_ranges;
 mod majority;
 pub(crate) mod members;
 mod relocation;

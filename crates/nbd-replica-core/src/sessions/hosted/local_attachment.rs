@@ -17,7 +17,7 @@ use nbd_relay::{Credit, RequestFailure};
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::spawn_blocking;
 use nbd_session::{Query, QueryId};
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tracing::error;
 
 use super::attachments::{AttachmentGuard, Attachments};
@@ -25,6 +25,7 @@ use super::permit::Permit;
 use super::read::{CachedRead, FinishedRead, LocalQuery, QueryError, ReadTarget};
 use super::space::ExactReservation;
 use super::{HostedShard, trim};
+use crate::disk::range_pace::AdmittedRange;
 use crate::fairness::{Entrance, Turn};
 use crate::group::attachment::{Attachment, InFlightRequest};
 use crate::group::clock;
@@ -42,6 +43,17 @@ pub struct HostedAttachment {
     /// Keeps the session from expiring, and counts its I/O.
     guard: AttachmentGuard,
     entrance: Entrance,
+    /// The trims and write-zeroes of the session that must wait take turns.
+    range_turn: Arc<Mutex<()>>,
+}
+
+/// What a mutation waits for before it reserves space.
+#[derive(Debug, Clone, Copy, Default)]
+struct Delays {
+    /// A replica must catch up.
+    is_throttled: bool,
+    /// The mutation is a range that a checkpoint may have to precede.
+    is_paced: bool,
 }
 
 impl HostedAttachment {
@@ -64,7 +76,7 @@ impl HostedAttachment {
         shard.review_credit(&guard.attachment);
         let entrance =
             shard.hosting.admission.entrance(shard.group.shard(), volume, answers.clone());
-        Self { shard, target, waiting, answers, guard, entrance }
+        Self { shard, target, waiting, answers, guard, entrance, range_turn: Arc::default() }
     }
 
     /// Serves the reads of a session that is attached to the leader. That leader lists the session
@@ -78,7 +90,7 @@ impl HostedAttachment {
         let target = ReadTarget { id, branch: None, is_exclusive: true, follows };
         let guard = Attachments::default().register(attaching, answers.clone());
         let entrance = shard.hosting.admission.entrance(shard.group.shard(), id, answers.clone());
-        Self { shard, target, waiting: None, answers, guard, entrance }
+        Self { shard, target, waiting: None, answers, guard, entrance, range_turn: Arc::default() }
     }
 
     /// Whether this leader offers read leases. A waiting writer gets them after its take-over.
@@ -164,7 +176,9 @@ impl HostedAttachment {
         let bytes = written_bytes(header);
         let throttle = self.shard.group.write_throttle();
         let is_throttled = bytes > 0 && throttle.record_write(header.volume, header.offset, bytes);
-        let reservation = if is_throttled { None } else { reservations.try_reserve(space, header) };
+        let is_paced = !reservations.checkpoints.range_pace().try_admit(header);
+        let reservation =
+            if is_throttled || is_paced { None } else { reservations.try_reserve(space, header) };
         let seq = header.seq;
         let mutation = |reservation: SpaceGuard| ReservedMutation {
             seq,
@@ -178,29 +192,34 @@ impl HostedAttachment {
         if let Some(reservation) = reservation {
             return self.propose_reserved(header, mutation(Box::new(reservation)), None).await;
         }
-        self.reserve_later(*header, mutation(Box::new(())), is_throttled);
+        self.reserve_later(*header, mutation(Box::new(())), Delays { is_throttled, is_paced });
         Ok(())
     }
 
     /// Starts a task that replaces the reservation of `mutation`, and sends the result as an event.
-    fn reserve_later(
-        &self,
-        header: CommandHeader,
-        mut mutation: ReservedMutation,
-        is_throttled: bool,
-    ) {
+    fn reserve_later(&self, header: CommandHeader, mut mutation: ReservedMutation, delays: Delays) {
         let (reservations, answers) =
             (self.shard.hosting.reservations.clone(), self.answers.clone());
-        let shard = self.shard.clone();
+        let (shard, range_turn) = (self.shard.clone(), Arc::clone(&self.range_turn));
         self.shard.hosting.shutdown.spawn(async move {
             let group = &shard.group;
-            if is_throttled {
+            if delays.is_throttled {
                 group.write_throttle().acquire(written_bytes(&header)).await;
             }
-            let reservation = match reservations.try_reserve(group.space(), &header) {
-                Some(reservation) => Ok(Box::new(reservation) as SpaceGuard),
+            let mut range = AdmittedRange::default();
+            if delays.is_paced {
+                let checkpoints = &reservations.checkpoints;
+                let pace = checkpoints.range_pace();
+                tokio::select! {
+                    it = pace.admit(checkpoints, group, &range_turn, &header) => range = it,
+                    () = answers.closed() => return,
+                }
+            }
+            let (space, reader) = (group.space(), group.reader());
+            let reservation = match reservations.try_reserve(space, &header) {
+                Some(reservation) => Ok(Box::new((reservation, range)) as SpaceGuard),
                 None => tokio::select! {
-                    result = reservations.reserve(group.space(), group.reader(), &header) => {
+                    result = reservations.reserve(space, reader, &header, range) => {
                         result.map(|reservation| Box::new(reservation) as SpaceGuard)
                     }
                     // This wait can last as long as a disk is full. The next leader reserves again.
@@ -236,7 +255,7 @@ impl HostedAttachment {
         let held = exact.map(|exact| exact.ticket.check());
         if matches!(held, Some(None)) {
             let unreserved = ReservedMutation { reservation: Box::new(()), ..reserved };
-            self.reserve_later(header, unreserved, false);
+            self.reserve_later(header, unreserved, Delays::default());
             return Ok(());
         }
         self.propose_reserved(&header, reserved, turn).await

@@ -15,6 +15,7 @@ use tracing::error;
 
 use super::trim;
 use crate::disk::checkpoint_thread::CheckpointHandle;
+use crate::disk::range_pace::AdmittedRange;
 use crate::disk::space::fence::Ticket;
 use crate::disk::space::shard::ShardSpace;
 use crate::limits::{SPACE_ATTEMPTS_MAX, SPACE_RECOUNTS_MAX};
@@ -34,6 +35,7 @@ pub struct SpaceReservations {
 #[derive(Debug)]
 pub(super) struct ExactReservation {
     _space: SpaceReservation,
+    _range: AdmittedRange,
     /// Must be checked when the mutation is proposed.
     pub(super) ticket: Ticket,
     /// The disk has no space to zero the partly covered blocks of this trim.
@@ -89,6 +91,7 @@ impl SpaceReservations {
         shard: &ShardSpace,
         reader: &ShardReader,
         header: &CommandHeader,
+        admitted: AdmittedRange,
     ) -> Result<ExactReservation, RequestFailure> {
         let (volume, range) = (header.volume, (header.offset, header.length));
         let ticket = shard.snapshots.ticket(volume).await;
@@ -99,7 +102,7 @@ impl SpaceReservations {
         if keeps_edges {
             space = reserve(ReservationKind::Trim).await;
         }
-        Ok(ExactReservation { _space: space?, ticket, keeps_edges })
+        Ok(ExactReservation { _space: space?, _range: admitted, ticket, keeps_edges })
     }
 
     /// Like `Self::reserve`, for any change of `len` bytes at `offset`. The caller must hold back

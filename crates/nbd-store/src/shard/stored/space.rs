@@ -126,6 +126,43 @@ impl StoredShard<'_> {
         Ok(needed)
     }
 
+    /// The stored rows that a checkpoint must visit for a trim of the range, up to `max`.
+    ///
+    /// # Errors
+    /// As [`crate::ShardReader::resolve`], or a failure of the database.
+    pub fn rows_to_trim(
+        &self,
+        volume: VolumeId,
+        (offset, len): (u64, u64),
+        max: usize,
+    ) -> Result<usize, ReadError> {
+        let chain = {
+            let state = self.shard.state.read();
+            let target = check_range(&state, volume, offset, len)?;
+            [vec![target], state.ancestors(target)?].concat()
+        };
+        let chunks = ReservationKind::Trim.holes(offset, len);
+        let Some(last) = chunks.end.checked_sub(1).map(ChunkIndex) else { return Ok(0) };
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        let (first, mut rows) = (ChunkIndex(chunks.start), 0);
+        for Target { branch, index, .. } in chain {
+            rows += reader.current.range(branch, &(first..last.next()))?.take(max - rows).count();
+            if index.is_some() {
+                rows += reader.versions((branch, first), (branch, last))?.take(max - rows).count();
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Whether a deleted or rolled back volume of this shard has outlasted its checkpoint.
+    ///
+    /// # Errors
+    /// A failure of the database.
+    pub fn has_ended_branches(&self) -> Result<bool, ReadError> {
+        let (base, shard) = (&self.shard.base, self.shard.id);
+        Ok(base.database().ended_branches()?.into_keys().any(|it| base.shard_of(it) == shard))
+    }
+
     /// Counts this shard's pending chunks that already have a slot, typically after overwrites. A
     /// slot that a snapshot needs does not count. **Blocks** on the metadata database.
     ///

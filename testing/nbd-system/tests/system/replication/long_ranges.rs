@@ -1,0 +1,67 @@
+//! Trims and write-zeroes that cover far more chunks than their log entries suggest.
+
+use nbd_proto::Command;
+use nbd_testkit::{Cluster, NbdClient, Snapshots, wait_until};
+
+use crate::replication::{MIB, cluster};
+
+const GIB: u64 = 1 << 30;
+const SIZE: u64 = 4096 * GIB;
+
+fn huge_volume(cluster: &Cluster) -> NbdClient {
+    Snapshots::of(cluster).create_volume("huge", SIZE);
+    cluster.at(0).connect("huge").unwrap()
+}
+
+fn checkpoints(cluster: &Cluster, node: usize) -> f64 {
+    cluster.at(node).metric("checkpoint_seconds_count").unwrap_or(0.0)
+}
+
+// Bug: one checkpoint got all trims of a `mkfs`, and the node's other shards waited for it.
+#[test]
+fn checkpoints_keep_up_with_a_stream_of_trims() {
+    let cluster = cluster();
+    let (mut client, leader) = (huge_volume(&cluster), cluster.wait_leader());
+    client.write(100 * GIB, &[1; 4096]).unwrap();
+    let before = checkpoints(&cluster, leader);
+    // A checkpoint takes 16 GiB of such trims, and the 4 GiB that are in flight.
+    for offset in (0..400 * GIB).step_by(64 << 20) {
+        client.send(&Command::Trim { offset, len: 64 * MIB }, &[]).unwrap();
+        if client.in_flight() == 64 {
+            client.receive().unwrap().1.unwrap();
+        }
+    }
+    assert!(client.disconnect().unwrap().iter().all(|(_, reply)| reply.is_ok()));
+    let count = checkpoints(&cluster, leader) - before;
+    assert!(count >= 15.0, "{count} checkpoints");
+    let mut client = cluster.at(0).connect("huge").unwrap();
+    assert_eq!(client.read(100 * GIB, 4096).unwrap(), [0; 4096]);
+    cluster.wait_until_equal();
+}
+
+#[test]
+fn one_request_clears_terabytes_exactly() {
+    let cluster = cluster();
+    let mut client = huge_volume(&cluster);
+    // Blocks at both ends of the range, and where its parts meet.
+    let inner = (1..8).map(|part| part * 32 * GIB - 2048);
+    let (start, end) = (5000, SIZE - 5000);
+    for is_trim in [true, false] {
+        for offset in inner.clone().chain([start - 2048, end - 2048]) {
+            client.write(offset, &[1; 4096]).unwrap();
+        }
+        let before = [0, 1, 2].map(|node| checkpoints(&cluster, node));
+        if is_trim {
+            client.trim(start, end - start).unwrap();
+        } else {
+            client.write_zeroes(start, end - start, false).unwrap();
+        }
+        assert!(inner.clone().all(|offset| client.read(offset, 4096).unwrap() == [0; 4096]));
+        assert_eq!(client.read(start - 1, 2).unwrap(), [1, 0]);
+        assert_eq!(client.read(end - 1, 2).unwrap(), [0, 1]);
+        wait_until("a checkpoint on each node", || {
+            (0..3).all(|node| checkpoints(&cluster, node) > before[node])
+        });
+    }
+    cluster.wait_until_equal();
+}
