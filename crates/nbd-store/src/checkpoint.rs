@@ -590,9 +590,10 @@ impl Checkpointer {
             self.sync_data()?;
             self.write_allocation_tables(&txn)?;
             let metadata = if is_last { Some(self.put_metadata(&txn, freeze)?) } else { None };
+            // The new shards take their ids at once, but get their references only later.
+            let ended = self.list_ended(&txn, if is_last { &left.postponed } else { &[] })?;
             self.put_new_shards(&txn, if is_last { &new } else { &[] })?;
             let queued = if is_last { self.queue_parents(&txn, freeze)? } else { BTreeMap::new() };
-            let ended = self.list_ended(&txn, if is_last { &left.postponed } else { &[] })?;
             if !is_last {
                 freeze.mark_partly_flushed();
             }
@@ -602,8 +603,8 @@ impl Checkpointer {
                 let members = freeze.shards.iter().map(|(s, f)| (s.id, &f.metadata.members));
                 self.members.extend(members.map(|(id, members)| (id, Arc::clone(members))));
                 self.adopt_new_shards(new)?;
-                self.publish(freeze, progress, true)?;
                 self.ends_changed(ended);
+                self.publish(freeze, progress, true)?;
                 self.release_parents(freeze, queued);
                 return Ok(stored);
             }

@@ -545,7 +545,7 @@ impl Overlay {
     /// Ends a branch, and turns all of it into holes. Closed layers stay for their snapshots. The
     /// time does not depend on the number of changed chunks.
     pub(crate) fn delete(&mut self, volume: VolumeId, index: LogIndex) {
-        self.has_cleared = true;
+        (self.has_cleared, self.has_retired) = (true, true);
         if let Some(layers) = self.volumes.get_mut(&volume) {
             let old = std::mem::take(&mut layers.open);
             self.pending_chunks -= old.pending_chunks();
@@ -561,6 +561,7 @@ impl Overlay {
     /// Merges `newer` into this overlay.
     pub(crate) fn merge(&mut self, newer: &Self) {
         self.has_cleared |= newer.has_cleared;
+        self.has_retired |= newer.has_retired;
         self.parents.merge(&newer.parents);
         for (id, newer) in &newer.volumes {
             let layers = self.volumes.entry(*id).or_default();

@@ -59,8 +59,8 @@ pub enum ReservationResult {
     /// The result depends on the space that pending changes really need. Run a checkpoint and
     /// retry.
     NeedCheckpoint,
-    /// Retry later. The mutation needs no new space, but checkpoints fail on a full disk, and the
-    /// rest of the log is kept for trims.
+    /// Retry later. A deleted or rolled back volume may still free the space. Or the mutation needs
+    /// no new space, but checkpoints fail on a full disk, and the log is kept for trims.
     RetryLater,
     /// The disk is full.
     NoSpace,
@@ -145,6 +145,8 @@ pub struct SpaceGauge {
     has_snapshots: AtomicBool,
     /// Deleted snapshots or volumes may still occupy slots, so the next checkpoint may free some.
     is_reclaimable: AtomicBool,
+    /// Deleted or rolled back volumes still have rows.
+    has_ended: AtomicBool,
     /// See [`Self::freeing_bytes`].
     freeing_slots: AtomicU64,
 }
@@ -281,6 +283,7 @@ impl SpaceGauge {
             checkpoint_lacks_space: AtomicBool::new(false),
             has_snapshots: AtomicBool::new(false),
             is_reclaimable: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
             freeing_slots: AtomicU64::new(0),
         };
         gauge.refresh()?;
@@ -506,6 +509,9 @@ impl SpaceGauge {
         if let Some(reservation) = self.reserve_slots(unallocated, allocated) {
             return Ok(ReservationResult::Reserved(reservation));
         }
+        if self.has_ended.load(Ordering::Relaxed) && !self.checkpoint_lacks_space() {
+            return Ok(ReservationResult::RetryLater);
+        }
         // A checkpoint helps only if it settles other claims or frees cleared slots.
         let fits_alone = self.claimed() > 0 && unallocated <= self.usable();
         let may_free =
@@ -566,9 +572,14 @@ impl SpaceGauge {
         }
     }
 
-    /// Records whether reclaim has work, and how many slots it will free at least.
-    pub(crate) fn set_reclaimable(&self, is_reclaimable: bool, slots: u64) {
+    /// Records whether deleted snapshots or volumes may still occupy slots.
+    pub(crate) fn set_reclaimable(&self, is_reclaimable: bool) {
         self.is_reclaimable.store(is_reclaimable, Ordering::Relaxed);
+    }
+
+    /// Records whether ended branches have rows, and how many slots they will free at least.
+    pub(crate) fn set_ended(&self, has_ended: bool, slots: u64) {
+        self.has_ended.store(has_ended, Ordering::Relaxed);
         self.freeing_slots.store(slots, Ordering::Relaxed);
     }
 

@@ -25,7 +25,7 @@ use crate::{human, manifest, standby, verify};
 /// Begins the name of the snapshot that a resumed restore takes only to list changes.
 pub(super) const TEMPORARY: &str = "restore-unfinished";
 
-/// How long to wait for space. The next checkpoint frees what was deleted just before.
+/// How long to wait for space that does not grow. The nodes free a deleted volume in steps.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One run on one volume.
@@ -201,9 +201,12 @@ impl<'a> Refill<'a> {
     }
 
     async fn require_space(&self, needed: u64) -> Result<(), Failure> {
-        let started_at = Instant::now();
+        let (mut grown_at, mut most) = (Instant::now(), 0);
         while let Some(free) = self.writer.confirm().await?.writable.filter(|it| *it < needed) {
-            if started_at.elapsed() >= SPACE_TIMEOUT {
+            if free > most {
+                (grown_at, most) = (Instant::now(), free);
+            }
+            if grown_at.elapsed() >= SPACE_TIMEOUT {
                 let (needed, free) = (human::amount(needed), human::amount(free));
                 let message = format!("the restore needs {needed} of space, but {free} are free");
                 let hint = match self.drops_present {

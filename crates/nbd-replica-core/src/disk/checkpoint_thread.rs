@@ -1,11 +1,12 @@
 //! The checkpoint thread, which owns the data file and the metadata database.
 //!
 //! The thread flushes data from the log to the data file, and stores chunks from peers. It also
-//! prefills a spare log segment, measures free space, frees the slots of deleted snapshots, and
-//! returns unused space to the file system. It lends slots to the log for direct writes.
+//! prefills a spare log segment, measures free space, frees the slots of deleted snapshots and
+//! volumes, and returns unused space to the file system. It lends slots to the log for direct
+//! writes.
 //!
 //! A checkpoint runs when enough log has accumulated, or when dirty data reaches its age limit.
-//! A full log, a space reservation, a deleted snapshot and shutdown also request one. A damaged
+//! A full log, a space reservation, a deletion and shutdown also request one. A damaged
 //! block that was partly overwritten blocks the checkpoint (see `BlockedCheckpoint`). The thread
 //! then retries until it succeeds.
 //!
@@ -259,7 +260,8 @@ impl CheckpointThread {
         let mut recall = SlotRecall::new(Instant::now());
         let mut prefiller = Prefiller::new(Arc::clone(&self.segments));
         loop {
-            let WorkBatch { requested, stop, jobs } = self.wait(&mut prefiller).await;
+            let poll = reclaim.take_pause(Instant::now()).map_or(POLL, |pause| pause.min(POLL));
+            let WorkBatch { requested, stop, jobs } = self.wait(&mut prefiller, poll).await;
             if self.failure.is_set() {
                 return;
             }
@@ -288,8 +290,7 @@ impl CheckpointThread {
             }
             let age_max = self.checkpointer.dirty_age_max();
             let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= age_max);
-            let deleted =
-                self.replicas.all().iter().any(|it| it.group.reader().has_deleted_snapshots());
+            let deleted = self.replicas.all().iter().any(|it| it.group.reader().has_deletions());
             let aged = reclaim.needs_checkpoint(Instant::now(), deleted) || aged;
             let aged = self.exchange_slots(&mut recall) || aged;
             // A blocked checkpoint is always due, because no log is freed until it succeeds.
@@ -364,17 +365,23 @@ impl CheckpointThread {
         self.segments.slots_need_checkpoint()
     }
 
-    /// Frees some slots of deleted snapshots, if there are any and the pace allows it.
+    /// Frees some slots of deleted snapshots and volumes, if the pace allows it.
     fn reclaim(&mut self, pace: &mut ReclaimPace) {
         let started = Instant::now();
         if !self.checkpointer.has_reclaimable() || !pace.allows_step(started) {
             return;
         }
-        match self.checkpointer.reclaim() {
-            Ok(slots) => debug!(slots, "freed slots of deleted snapshots"),
-            Err(error) => self.fail_if_fatal(&error, "freeing the space of deleted snapshots"),
-        }
+        let result = self.checkpointer.reclaim();
         pace.step_ended(started, Instant::now());
+        match result {
+            Ok(slots) => {
+                debug!(slots, "freed slots of deleted data");
+                if self.checkpointer.has_reclaimable() {
+                    pace.expect_step(started, self.checkpointer.is_short_of_space());
+                }
+            }
+            Err(error) => self.fail_if_fatal(&error, "freeing the space of deleted data"),
+        }
     }
 
     /// Frees some slots of deleted shards. A due checkpoint may need them, so this comes first.
@@ -402,14 +409,14 @@ impl CheckpointThread {
     }
 
     /// Sleeps until there may be something to do. Continues to prefill a segment meanwhile.
-    async fn wait(&self, prefiller: &mut Prefiller) -> WorkBatch {
+    async fn wait(&self, prefiller: &mut Prefiller, poll: Duration) -> WorkBatch {
         let started = Instant::now();
-        while prefiller.is_unfinished() && self.handle.is_idle() && started.elapsed() < POLL {
+        while prefiller.is_unfinished() && self.handle.is_idle() && started.elapsed() < poll {
             self.handle.shared.wake.wait(STEP_INTERVAL).await;
             prefiller.step();
         }
         if self.handle.is_idle() {
-            self.handle.shared.wake.wait(POLL.saturating_sub(started.elapsed())).await;
+            self.handle.shared.wake.wait(poll.saturating_sub(started.elapsed())).await;
         }
         let mut pending = self.handle.shared.pending.lock();
         let count = pending.jobs.len().min(JOBS_PER_BATCH);
@@ -434,7 +441,7 @@ impl CheckpointThread {
         self.checkpointer.is_short_of_space()
             || self.checkpointer.has_reclaimable()
             || self.checkpointer.is_deleting()
-            || self.replicas.all().iter().any(|it| it.group.reader().has_deleted_snapshots())
+            || self.replicas.all().iter().any(|it| it.group.reader().has_deletions())
     }
 
     /// Runs one checkpoint. `since` is when damaged chunks first blocked it, if they did.

@@ -83,13 +83,24 @@ impl Checkpointer {
         self.report_reclaimable();
     }
 
+    /// The slots of the ended branches that have no snapshot left.
+    pub(super) fn unneeded_slots(&self) -> u64 {
+        let unneeded = self.ended.keys().filter(|branch| !self.has_snapshots(**branch));
+        unneeded.map(|branch| self.base.counts().of(*branch)).sum()
+    }
+
+    fn has_snapshots(&self, branch: VolumeId) -> bool {
+        let known = self.references.get(&self.base.shard_of(branch));
+        known.is_some_and(|known| known.references.newest(branch).is_some())
+    }
+
     /// Steps 3 and 4 for one transaction. Returns the number of freed slots.
     pub(super) fn reclaim_ended(&mut self) -> Result<u64, CheckpointError> {
         // Preserving a chunk changes two tables.
         let mut left = (self.changes_max()? / 2).clamp(1, self.step_rows);
         // Branches without snapshots come first, because each of their rows frees a slot.
         let mut branches = Vec::from_iter(self.ended.clone());
-        branches.sort_by_key(|(_, end)| end.until);
+        branches.sort_by_cached_key(|(branch, _)| self.has_snapshots(*branch));
         let txn = self.base.database().write()?;
         let (mut table, mut versions) = (database::chunk_table(&txn)?, VersionTable::new(&txn));
         let (mut changed, mut finished, mut freed) = (Vec::new(), EndChanges::new(), 0);

@@ -232,9 +232,8 @@ impl Checkpointer {
 
     /// Tells the gauge what waits for reclaim.
     pub(super) fn report_reclaimable(&self) {
-        let unneeded = self.ended.iter().filter(|(_, end)| end.until == LogIndex::ZERO);
-        let slots = unneeded.map(|(branch, _)| self.base.counts().of(*branch)).sum();
-        self.gauge.space.set_reclaimable(self.has_reclaimable(), slots);
+        self.gauge.space.set_reclaimable(self.has_reclaimable());
+        self.gauge.space.set_ended(!self.ended.is_empty(), self.unneeded_slots());
     }
 
     /// The version that a snapshot needs if entry `change` replaces `stored`.

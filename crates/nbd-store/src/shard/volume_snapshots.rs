@@ -252,14 +252,22 @@ impl ShardReader {
         self.shard.state.read().metadata.snapshots.has_released()
     }
 
-    /// Whether deleted snapshots may still free slots on this node.
+    /// Like [`Self::has_deleted_snapshots`], also for deleted and rolled back volumes.
+    #[must_use]
+    pub fn has_deletions(&self) -> bool {
+        self.has_deleted_snapshots() || self.shard.state.read().active.has_retired()
+    }
+
+    /// Whether deleted snapshots or volumes may still free slots on this node.
     #[must_use]
     pub fn is_reclaiming(&self) -> bool {
-        let (state, space) = (self.shard.state.read(), &self.shard.space);
-        let frozen = state.frozen.as_ref().map(|frozen| &frozen.metadata.snapshots.released);
+        // A deletion passes through these three states in this order.
+        let (is_waiting, space) = (self.has_deletions(), &self.shard.space);
+        let is_frozen = self.shard.state.read().frozen.as_ref().is_some_and(|frozen| {
+            !frozen.metadata.snapshots.released.is_empty() || frozen.overlay.has_retired()
+        });
         // A checkpoint that lacks space has freed all that it can, but its state stays frozen.
-        let is_running = frozen.is_some_and(|it| !it.is_empty()) && !space.checkpoint_lacks_space();
-        state.metadata.snapshots.has_released() || is_running || space.is_reclaimable()
+        is_waiting || (is_frozen && !space.checkpoint_lacks_space()) || space.is_reclaimable()
     }
 
     /// The number of snapshots of all volumes.

@@ -1,4 +1,4 @@
-//! Decides when the checkpoint thread frees the slots of deleted snapshots.
+//! Decides when the checkpoint thread frees the slots of deleted snapshots and volumes.
 //!
 //! A deletion needs a checkpoint first. Bounded steps between the checkpoints then free the slots.
 
@@ -10,17 +10,19 @@ const CHECKPOINT_DELAY: Duration = Duration::from_secs(2);
 /// The pause after a step, as a multiple of its duration. Clients keep most of the disk's time.
 const PAUSE_FACTOR: u32 = 4;
 
-/// Paces the work that the deletion of snapshots causes.
+/// Paces the work that deletions cause.
 #[derive(Debug)]
 pub(crate) struct ReclaimPace {
     /// When the thread first saw a deletion that no checkpoint covers.
     deleted_at: Option<Instant>,
     next_step: Instant,
+    /// The last step has succeeded and left work.
+    expects_step: bool,
 }
 
 impl ReclaimPace {
     pub(crate) const fn new(now: Instant) -> Self {
-        Self { deleted_at: None, next_step: now }
+        Self { deleted_at: None, next_step: now, expects_step: false }
     }
 
     /// Whether a checkpoint is due. `has_deletions` says whether a deletion waits for one.
@@ -41,6 +43,21 @@ impl ReclaimPace {
     pub(crate) fn step_ended(&mut self, started: Instant, now: Instant) {
         self.next_step = now + now.duration_since(started) * PAUSE_FACTOR;
     }
+
+    /// Records that the step from `started` has left work. A full disk allows no pause.
+    pub(crate) const fn expect_step(&mut self, started: Instant, lacks_space: bool) {
+        self.expects_step = true;
+        if lacks_space {
+            self.next_step = started;
+        }
+    }
+
+    /// The time until an expected step. Answers only once, so that a thread with other work does
+    /// not spin.
+    pub(crate) fn take_pause(&mut self, now: Instant) -> Option<Duration> {
+        let pause = self.next_step.saturating_duration_since(now);
+        std::mem::take(&mut self.expects_step).then_some(pause)
+    }
 }
 
 #[cfg(test)]
@@ -59,5 +76,10 @@ mod tests {
         assert!(!pace.needs_checkpoint(at(13), true) && pace.allows_step(at(13)));
         pace.step_ended(at(13), at(15));
         assert!(!pace.allows_step(at(22)) && pace.allows_step(at(23)));
+        for (lacks_space, pause) in [(false, 8), (true, 0)] {
+            pace.expect_step(at(13), lacks_space);
+            assert_eq!(pace.take_pause(at(15)), Some(Duration::from_secs(pause)));
+            assert_eq!(pace.take_pause(at(15)), None);
+        }
     }
 }

@@ -82,7 +82,8 @@ impl SpaceReservations {
     /// necessary.
     ///
     /// The first count may miss space that a trim is just freeing. So a mutation is refused only
-    /// after a checkpoint that began after the mutation arrived.
+    /// after a checkpoint that began after the mutation arrived. It also waits until the chunks of
+    /// deleted or rolled back volumes are freed.
     ///
     /// A mutation that needs no new space is never refused for lack of space. If checkpoints fail
     /// on full disks, it waits without a timeout.
@@ -123,15 +124,19 @@ impl SpaceReservations {
             }
             // The reservation may include slots for chunks that already have one.
             let reader = reader.clone();
-            let needed = move || reader.stored().slots_needed(volume, offset, len, kind);
-            let slots = run_blocking(needed).await.map_err(|error| failed(&error))?;
+            let count = move || {
+                let stored = reader.stored();
+                Ok((stored.slots_needed(volume, offset, len, kind)?, stored.has_ended_branches()?))
+            };
+            let (slots, is_freeing) = run_blocking(count).await.map_err(|error| failed(&error))?;
             reservation.shrink_to(slots);
             if shard.count(&mut reservation, kind).await {
                 return Ok(reservation);
             }
             // Release the reservation first, or the recount would treat it as used space.
             drop(reservation);
-            if slots == 0 {
+            // The other replicas free the same branches, and hurry if they lack space.
+            if slots == 0 || (is_freeing && !self.space.checkpoint_lacks_space()) {
                 tokio::time::sleep(BLOCKED_POLL).await;
             } else if recounts == SPACE_RECOUNTS_MAX {
                 return Err(RequestFailure::NoSpace);

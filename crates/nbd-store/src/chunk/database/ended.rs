@@ -1,5 +1,5 @@
-//! The table `ended`: the branches that have ended, but may still have rows in `chunks`. Only format
-//! level 8 has it.
+//! The table `ended`: the branches that have ended, but may still have rows in `chunks`. It needs
+//! format level 8.
 //!
 //! The key is the branch u64. The value is the index of the branch's newest snapshot at its end as
 //! a u64, or 0. It is sealed.

@@ -233,7 +233,7 @@ impl StoredShard<'_> {
     pub fn scrub(&self, after: Option<ChunkKey>, max: usize) -> Result<ScrubPage, ReadError> {
         let (mut page, mut keys) = (ScrubPage::default(), Vec::new());
         let max = max.clamp(1, PAGE_CHUNKS_MAX);
-        if !self.shard.base.has_versions(self.shard.id) {
+        if !self.shard.base.has_versions(self.shard.id) && !self.has_ended_branches()? {
             let reader = self.shard.base.database().read()?;
             for row in reader.shard_chunks(self.shard.id, after).take(max) {
                 keys.push(row?.0);
