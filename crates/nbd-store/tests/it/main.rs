@@ -11,6 +11,7 @@ mod common;
 mod concurrent;
 mod copies;
 mod crash;
+mod ended;
 mod faults;
 mod fetched;
 mod large;

@@ -161,6 +161,28 @@ fn each_family_is_whole_in_one_shard() {
 }
 
 #[test]
+fn an_ended_branch_is_freed_on_either_side_of_a_split() {
+    for seed in 0..10 {
+        let used = [FormatLevel::HEALING, FormatLevel::ENDED_BRANCHES].map(|level| {
+            let mut store = filled_at(level, seed);
+            store.node.checkpointer.set_step_rows(1);
+            for at in 0..4 {
+                let fill = [whole(at, 0, 1), Step::Snapshot(at), whole(at, 2, 1), Step::Checkpoint];
+                store.run(&fill);
+            }
+            let newest = store.expected.snapshots.len() - 1;
+            store.run(&[0, 1, 2].map(|age| Step::Rollback(newest - age, false)));
+            split(&mut store);
+            store.run(&[Step::Checkpoint]);
+            let restarted = restart(&store.disk.after_crash(seed));
+            check(&restarted, &store.expected, seed);
+            restarted.checkpointer.used_slots()
+        });
+        assert_eq!(used[0], used[1], "seed {seed}");
+    }
+}
+
+#[test]
 fn a_crash_at_any_moment_of_the_checkpoint_loses_no_row() {
     for seed in 0..4 {
         let mut store = filled(seed);

@@ -105,7 +105,9 @@ fn a_run_elects_leaders_beside_sick_parts() {
 
 #[test]
 fn a_run_replays_backlogs() {
-    let report = run(1, Profile::named("backlogs", 1).expect("the profile exists"), None, false);
+    let mut profile = Profile::named("backlogs", 1).expect("the profile exists");
+    profile.snapshots.iter_mut().for_each(|snapshots| snapshots.step_rows = None);
+    let report = run(1, profile, None, false);
     assert_eq!(report.failure, None);
     assert!(report.counts.contains_key("batches read from backlogs"), "{:#?}", report.counts);
 }

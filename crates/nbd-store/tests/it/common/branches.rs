@@ -7,10 +7,10 @@ use bytes::Bytes;
 use nbd_log::io::{Disk as _, MemoryDisk, OpenMode};
 use nbd_log::log::HardState;
 use nbd_model::{
-    Epoch, Labels, LogIndex, NewClone, Outcome, Rollback, VolumeId, encode_clone_volume,
-    encode_close_session, encode_copy_inherited, encode_create_volume,
+    Epoch, FormatLevel, Labels, LogIndex, NewClone, Outcome, Rollback, VolumeId,
+    encode_clone_volume, encode_close_session, encode_copy_inherited, encode_create_volume,
     encode_delete_snapshot_when_unused, encode_delete_volume_when_unused, encode_flatten_volume,
-    encode_resize_volume, encode_rollback_volume,
+    encode_resize_volume, encode_rollback_volume, encode_set_format_level,
 };
 use nbd_store::{ChunkKey, ChunkVersion, ManifestPage, RangeDigest};
 use rand::rngs::StdRng;
@@ -202,9 +202,31 @@ pub(crate) struct Store {
     pub(crate) expected: Expected,
     /// The entries after the setup. The last one may be in doubt.
     log: Vec<Bytes>,
+    /// See [`Self::stepping`].
+    is_stepping: bool,
+}
+
+/// Opens a node whose steps remove one row of an ended branch.
+fn open_stepping(disk: &MemoryDisk) -> Node {
+    let mut node = Node::open(disk).unwrap();
+    node.checkpointer.set_step_rows(1);
+    if node.index == LogIndex::ZERO {
+        let members: Vec<_> = node.reader.membership().all().collect();
+        let raise = |level| encode_set_format_level(FormatLevel::reported(level), &members);
+        let raises = Vec::from_iter((2..=FormatLevel::ENDED_BRANCHES.get()).map(raise));
+        node.propose(raises.concat().into()).unwrap();
+    }
+    node
 }
 
 impl Store {
+    /// A store in which the chunks of ended branches outlast their checkpoint.
+    pub(crate) fn stepping(seed: u64) -> Self {
+        let disk = MemoryDisk::new(seed);
+        let node = open_stepping(&disk);
+        Self { is_stepping: true, ..Self::on(disk, node) }
+    }
+
     pub(crate) fn new(seed: u64) -> Self {
         let disk = MemoryDisk::new(seed);
         let node = open(&disk);
@@ -217,7 +239,7 @@ impl Store {
         let last_id = node.reader.volume_by_name("v").unwrap().id;
         let volumes = [(last_id, Model::new(SIZE))].into();
         let expected = Expected { volumes, snapshots: BTreeMap::new(), last_id };
-        Self { disk, node, expected, log: Vec::new() }
+        Self { disk, node, expected, log: Vec::new(), is_stepping: false }
     }
 
     /// Begins another family.
@@ -294,14 +316,14 @@ impl Store {
     /// Restarts the node on the disk that `change` makes of the old one. Repeats an entry that was
     /// not acknowledged, if it is lost.
     pub(crate) fn restart(self, change: impl FnOnce(&MemoryDisk) -> MemoryDisk) -> Self {
-        let Self { disk, node, expected, log } = self;
+        let Self { disk, node, expected, log, is_stepping } = self;
         drop(node);
         let disk = change(&disk);
-        let mut node = open(&disk);
+        let mut node = if is_stepping { open_stepping(&disk) } else { open(&disk) };
         if let Some(lost) = log.get((node.index.0 - SETUP_ENTRIES) as usize) {
             node.propose(lost.clone()).unwrap();
         }
-        Self { disk, node, expected, log }
+        Self { disk, node, expected, log, is_stepping }
     }
 
     pub(crate) fn check(&self) -> Result<(), String> {
@@ -362,8 +384,8 @@ impl Store {
 
 /// Compares the store with the models after each step of a random workload, and restarts it now and
 /// then. A second replica takes its checkpoints at other times, and must get the same digests.
-pub(crate) fn run_workload(seed: u64) -> Result<(), String> {
-    let (mut store, mut follower) = (Store::new(seed), Store::new(seed + 1));
+pub(crate) fn run_workload(new: fn(u64) -> Store, seed: u64) -> Result<(), String> {
+    let (mut store, mut follower) = (new(seed), new(seed + 1));
     for (at, step) in (seed..).zip(workload(seed, 40)) {
         store.run(&[step]);
         if at % 17 == 0 {
@@ -453,8 +475,8 @@ pub(crate) fn catch_up(mut source: Store, mut receiver: Store, seed: u64) -> Res
 }
 
 /// Runs a resync while the source clones, rolls back, flattens and deletes.
-pub(crate) fn resync_under_load(seed: u64) -> Result<(), String> {
-    let (mut source, mut receiver) = (Store::new(seed), Store::new(seed + 1));
+pub(crate) fn resync_under_load(new: fn(u64) -> Store, seed: u64) -> Result<(), String> {
+    let (mut source, mut receiver) = (new(seed), new(seed + 1));
     source.run(&workload(seed, 25));
     receiver.follow(&source, LogIndex(SETUP_ENTRIES + seed % source.log.len() as u64));
     let mut load = workload(seed + 1000, 60).into_iter();

@@ -16,9 +16,11 @@ fn crash_during(mut store: Store, steps: &[Step], n: u64) -> (Store, bool) {
 }
 
 /// Loses power at each sync point of `steps`, and again in the next checkpoint. Counts the runs.
-fn crash_everywhere(setup: &[Step], steps: &[Step]) -> u64 {
+fn crash_everywhere(new: fn(u64) -> Store, setup: &[Step], steps: &[Step]) -> u64 {
     let run = |n: &u64| {
-        let (store, is_finished) = crash_during(Store::after(setup), steps, *n);
+        let mut store = new(1);
+        store.run(setup);
+        let (store, is_finished) = crash_during(store, steps, *n);
         let (mut store, _) =
             crash_during(store, &[Step::Reclaim, Step::Checkpoint], 1 + n * 7 % 19);
         assert_eq!(store.check_all_is_freed(), Ok(()), "power loss at sync point {n}");
@@ -29,7 +31,7 @@ fn crash_everywhere(setup: &[Step], steps: &[Step]) -> u64 {
 
 #[test]
 fn power_loss_anywhere_changes_no_branch() {
-    let runs = crash_everywhere(&workload(3, 12), &workload(4, 20));
+    let runs = crash_everywhere(Store::new, &workload(3, 12), &workload(4, 20));
     assert!(runs > 20, "{runs} runs");
 }
 
@@ -39,7 +41,21 @@ fn a_deleted_parent_outlives_the_checkpoint_that_copies_it() {
     let parent = [whole(0, 0, 1), whole(0, 1, 2), Step::CloneVolume(0), whole(0, 0, 3)];
     let clone = [Step::Checkpoint, block(1, 1, 4), Step::CloneVolume(1), trim(2, CHUNK, CHUNK)];
     let end = [Step::Flatten(2), Step::DeleteVolume(0), Step::DeleteVolume(0)];
-    let runs =
-        crash_everywhere(&[&parent[..], &clone, &end].concat(), &[Step::Checkpoint, Step::Reclaim]);
+    let runs = crash_everywhere(
+        Store::new,
+        &[&parent[..], &clone, &end].concat(),
+        &[Step::Checkpoint, Step::Reclaim],
+    );
     assert!(runs > 10, "{runs} runs");
+}
+
+#[test]
+fn power_loss_between_the_steps_of_an_ended_branch_leaks_nothing() {
+    let fill = |volume| [0, 1, 2].map(|chunk| whole(volume, chunk, 1));
+    let clone = [Step::Snapshot(0), whole(0, 1, 2), Step::CloneSnapshot(0)];
+    let setup = [&fill(0)[..], &clone, &fill(1), &[Step::Checkpoint]].concat();
+    let end = [Step::Rollback(0, false), Step::DeleteVolume(1), Step::Checkpoint];
+    let steps = [&end[..], &[Step::Reclaim; 5]].concat();
+    let runs = crash_everywhere(Store::stepping, &setup, &steps);
+    assert!(runs > 15, "{runs} runs");
 }

@@ -30,7 +30,7 @@ fn roll_back(node: &mut Node, request: Rollback<'_>) -> Outcome {
 fn each_branch_is_its_array() {
     let seeds = std::env::var("CINDERBLOCK_BRANCH_SEEDS").map_or(12, |it| it.parse().unwrap());
     for seed in 0..seeds {
-        assert_eq!(run_workload(seed), Ok(()), "seed {seed}");
+        assert_eq!(run_workload(Store::new, seed), Ok(()), "seed {seed}");
     }
 }
 

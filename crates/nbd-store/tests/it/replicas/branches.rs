@@ -18,7 +18,7 @@ const FIRST: ChunkIndex = ChunkIndex(0);
 fn a_resync_transfers_branches_while_the_source_works() {
     let seeds = std::env::var("CINDERBLOCK_RESYNC_SEEDS").map_or(12, |it| it.parse().unwrap());
     for seed in 0..seeds {
-        assert_eq!(resync_under_load(seed), Ok(()), "seed {seed}");
+        assert_eq!(resync_under_load(Store::new, seed), Ok(()), "seed {seed}");
     }
 }
 

@@ -92,9 +92,9 @@ cases! {
         early_check: "groups", 11;
         early_reclaim: "histories", 11;
         end_in_checkpoint: "snapshots", 1;
-        end_not_stored: "snapshots", 1;
+        end_not_stored: "snapshots", 3;
         ended_chunks_kept: "snapshots", 1;
-        ended_chunks_sent: "histories", 1;
+        ended_chunks_sent: "histories", 99;
         flatten_unnoticed: "flattens", 82;
         hold_trusted: "groups", 1;
         late_purge_deletes: "snapshots", 5;
