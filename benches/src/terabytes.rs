@@ -5,7 +5,8 @@
 
 mod small_writes;
 
-use std::thread::sleep;
+use std::panic::resume_unwind;
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -33,15 +34,19 @@ const BYSTANDER_INTERVAL: Duration = Duration::from_millis(8);
 
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
+/// An idle node needs less CPU time than this in 2 s.
+const IDLE_CPU_MS: f64 = 50.0;
+
 const CHANGED_BLOCKS: u64 = 100;
 
 /// The kernel counts CPU time in steps of 10 ms, so one comparison is too short.
 const COMPARISONS: u32 = 5;
 
-const ROWS: [(&str, Option<Bound>); 7] = [
+const ROWS: [(&str, Option<Bound>); 8] = [
     ("longest pause in another shard, trim of half the data, s", Some(Bound::AtMost(0.5))),
     ("the same, deletion of the other half, s", Some(Bound::AtMost(0.5))),
     ("the same, rollback, s", Some(Bound::AtMost(0.5))),
+    ("time until the node is idle after the rollback, s", None),
     ("CPU time of a comparison with 100 changed blocks, ms", None),
     ("CPU time before the first chunk of a resync, ms", None),
     ("CPU time of a start after a kill, ms", None),
@@ -88,11 +93,12 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
 fn measure(size: u64, paths: &Paths) -> Result<[f64; ROWS.len()]> {
     let mut node = Node::start(paths);
     let (first, mut client) = node.allocate("first", size)?;
-    (0..size / 2).step_by(1 << 29).try_for_each(|offset| client.trim(offset, 1 << 29))?;
-    let trim = node.longest_pause()?;
-    drop(client);
+    let trim = node.longest_pause_during(move || {
+        Ok((0..size / 2).step_by(1 << 29).try_for_each(|offset| client.trim(offset, 1 << 29))?)
+    })?;
     node.api.delete_volume(&first);
     let deletion = node.longest_pause()?;
+    node.wait_until_idle();
 
     let (second, mut client) = node.allocate("second", size)?;
     let old = node.api.create(&second, "old");
@@ -116,14 +122,17 @@ fn measure(size: u64, paths: &Paths) -> Result<[f64; ROWS.len()]> {
         node.api.control().get(&format!("/api/v1/volumes/{second}")).status == 200
     });
     node.api.roll_back(&second, "old");
+    let rolled_back_at = Instant::now();
     let rollback = node.longest_pause()?;
+    node.wait_until_idle();
+    let busy = rolled_back_at.elapsed().as_secs_f64();
 
     let before = node.cpu_ms();
     let joined = node.cluster.join("joined", &NODE_FLAGS);
     wait_until("the first chunk of the resync", || {
         node.cluster.at(joined).metric("resync_chunks_total") > Some(0.0)
     });
-    Ok([trim, deletion, rollback, comparison, node.cpu_ms() - before, start, memory])
+    Ok([trim, deletion, rollback, busy, comparison, node.cpu_ms() - before, start, memory])
 }
 
 /// One node with two shards. The large volumes are in shard 0.
@@ -167,6 +176,29 @@ impl Node {
             sleep(BYSTANDER_INTERVAL.saturating_sub(began.elapsed()));
         }
         Ok(longest.as_secs_f64())
+    }
+
+    /// Like [`Self::longest_pause`], from the start of `work` until after its end.
+    fn longest_pause_during(&self, work: impl FnOnce() -> Result<()> + Send) -> Result<f64> {
+        thread::scope(|scope| {
+            let (work, mut longest) = (scope.spawn(work), 0.0_f64);
+            while !work.is_finished() {
+                longest = longest.max(self.longest_pause()?);
+            }
+            work.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+            Ok(longest.max(self.longest_pause()?))
+        })
+    }
+
+    /// Waits for the end of reclaim, which would count in later figures.
+    fn wait_until_idle(&self) {
+        loop {
+            let before = self.cpu_ms();
+            sleep(Duration::from_secs(2));
+            if self.cpu_ms() - before < IDLE_CPU_MS {
+                return;
+            }
+        }
     }
 
     fn compare(&self, snapshot: &str, since: &str) -> Result<()> {
