@@ -37,6 +37,9 @@ pub(crate) struct Releases {
     upgraded: BTreeSet<usize>,
     /// The operator has asked for the raise, so the old release may be locked out.
     is_raise_requested: bool,
+    /// The shards of which the old release has had a replica. Faults can delay a formation until
+    /// all founders are upgraded, and such a shard raises its level by itself.
+    old_shards: BTreeSet<ShardId>,
     /// Nodes whose preparation was undone by hand.
     forced: BTreeSet<usize>,
     /// Nodes that lost their disk. They learn the level when they join, ahead of their log.
@@ -56,12 +59,21 @@ impl Releases {
     }
 
     /// Accepts the failure of a node if its old release is rightly locked out.
-    pub(crate) fn excuse(&self, machine: usize, failure: anyhow::Error) -> anyhow::Result<()> {
+    pub(crate) fn excuse(
+        &self,
+        scenario: &Scenario,
+        machine: usize,
+        failure: anyhow::Error,
+    ) -> anyhow::Result<()> {
         let text = format!("{failure:#}");
         if !text.contains("install a newer release") {
             return Err(failure);
         }
-        ensure!(self.is_raise_requested, "locked out before the operator's request: {text}");
+        let has_new_shard = self.old_shards.len() < scenario.shards;
+        ensure!(
+            self.is_raise_requested || has_new_shard,
+            "locked out before the operator's request: {text}"
+        );
         let is_locked_out = text.contains("has format version") || text.contains("cannot form");
         ensure!(is_locked_out || self.forced.contains(&machine), "not locked out: {text}");
         Ok(())
@@ -122,6 +134,9 @@ pub(crate) async fn watch_levels(
         for reader in replica.readers() {
             let (shard, applied, level) = (reader.shard(), reader.applied(), reader.format_level());
             let mut releases = records.releases.lock();
+            if !releases.upgraded.contains(&machine) && reader.formation().is_some() {
+                releases.old_shards.insert(shard);
+            }
             let raised_at = releases.raised_at.get(&shard).copied();
             if level == OLD && raised_at.is_some_and(|raised_at| raised_at <= applied) {
                 return anyhow::anyhow!("shard {shard} has diverged: level {level} at {applied}");

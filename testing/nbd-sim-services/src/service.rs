@@ -187,7 +187,7 @@ impl Services {
         if reason.contains("panicked at testing/nbd-sim-services/src/host.rs") {
             return Ok(());
         }
-        records.releases.lock().excuse(machine, anyhow::Error::msg(reason))
+        records.releases.lock().excuse(&records.scenario, machine, anyhow::Error::msg(reason))
     }
 
     /// A founder reads `cluster.toml`. All other nodes join through the founders.
@@ -333,7 +333,7 @@ fn excuse_start(records: &Records, machine: usize, error: anyhow::Error) -> anyh
         )
     );
     if !cannot_join || records.scenario.has_single_fault() {
-        return records.releases.lock().excuse(machine, error);
+        return records.releases.lock().excuse(&records.scenario, machine, error);
     }
     info!(%error, "node exits");
     records.unjoined_nodes.lock().push(machine);
