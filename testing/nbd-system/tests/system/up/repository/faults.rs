@@ -14,16 +14,18 @@ use crate::up::support::wait;
 #[test]
 fn a_backup_fails_if_its_snapshot_is_replaced() {
     let site = start(&noise(1, 12 << 20));
-    let (backup, snapshot) = site.begin("backup r --limit-rate 1MiB");
+    let (mut backup, snapshot) = site.begin("backup r --limit-rate 256KiB");
+    // Before it copies, the backup still asks the control API about its snapshot.
+    let mut messages = BufReader::new(backup.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(messages.any(|line| line.contains("iB of 12MiB")));
     process::stop(backup.id());
     site.run(&format!("snapshot rm {} --force", snapshot["export"].as_str().unwrap()));
     site.up.connect("db").write(11 << 20, &[7; 512]).unwrap();
     site.imitate(&snapshot);
     send_signal(backup.id(), Signal::CONT);
-    let output = backup.wait_with_output().unwrap();
-    let messages = String::from_utf8_lossy(&output.stderr);
+    let messages = Vec::from_iter(messages).join("\n");
     assert!(messages.contains("another snapshot has its name"), "{messages}");
-    assert_eq!(output.status.code(), Some(3));
+    assert_eq!(wait(&mut backup).code(), Some(3));
     assert!(site.backups().is_empty());
 }
 
