@@ -1,7 +1,7 @@
 //! Measures what must not grow with the stored data, at several sizes.
 //!
 //! Write-zeroes with `NO_HOLE` gives each chunk a row and a slot, but writes no data. On XFS in a
-//! sparse image, 500 GiB thus take less than 1 GiB of real disk.
+//! sparse image, 500 GiB thus take about 2 GiB of real disk.
 
 mod small_writes;
 
