@@ -296,6 +296,13 @@ impl Ledger {
         self.shards.get(&shard).is_some_and(|shard| shard.model.replaced.contains(&session))
     }
 
+    /// Whether the session is open. After a rollback, the delayed copy of an uncounted first claim
+    /// opens a replaced session again. Older load balancers and the simulated ones send these.
+    #[must_use]
+    pub fn is_open(&self, session: SessionId) -> bool {
+        self.shards.values().any(|shard| shard.model.sessions.contains_key(&session))
+    }
+
     /// Whether the model accepted this mutation in this epoch.
     #[must_use]
     pub fn is_done(&self, shard: ShardId, session: SessionId, epoch: Epoch, seq: u64) -> bool {

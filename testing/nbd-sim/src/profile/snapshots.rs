@@ -62,6 +62,13 @@ impl Profile {
         Self { snapshots: None, takes_groups: false, large_writes_ppm: 0, ..self }
     }
 
+    /// The same profile, in which a checkpoint removes a whole ended branch.
+    #[must_use]
+    pub fn without_steps(self) -> Self {
+        let snapshots = self.snapshots.map(|it| SnapshotProfile { step_rows: None, ..it });
+        Self { snapshots, ..self }
+    }
+
     /// Whether nodes store large writes directly in their data files.
     #[must_use]
     pub const fn has_direct_writes(&self) -> bool {

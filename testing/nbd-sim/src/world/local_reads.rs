@@ -80,6 +80,7 @@ impl World {
             && self.is_replaced(client)
             && !self.profile.stops_clocks
             && let Some((session, _)) = self.attachment_of(client)
+            && !self.ledger.is_open(session)
         {
             self.fail(FailureKind::LeaseOutlivesSession(session));
         }

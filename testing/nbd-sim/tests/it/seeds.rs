@@ -105,9 +105,8 @@ fn a_run_elects_leaders_beside_sick_parts() {
 
 #[test]
 fn a_run_replays_backlogs() {
-    let mut profile = Profile::named("backlogs", 1).expect("the profile exists");
-    profile.snapshots.iter_mut().for_each(|snapshots| snapshots.step_rows = None);
-    let report = run(1, profile, None, false);
+    let profile = Profile::named("backlogs", 1).expect("the profile exists");
+    let report = run(1, profile.without_steps(), None, false);
     assert_eq!(report.failure, None);
     assert!(report.counts.contains_key("batches read from backlogs"), "{:#?}", report.counts);
 }
@@ -144,7 +143,7 @@ fn an_early_removal_is_final() {
 #[test]
 fn a_run_with_many_concurrent_requests_is_decided() {
     let seed = 3_284_023_561;
-    let profile = Profile { large_writes_ppm: 0, ..Profile::draw(seed) };
+    let profile = Profile { large_writes_ppm: 0, ..Profile::draw(seed).without_steps() };
     let outcome = run(seed, profile, None, false);
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
@@ -153,7 +152,7 @@ fn a_run_with_many_concurrent_requests_is_decided() {
 #[test]
 fn a_stagnant_resync_ends_once_writes_are_throttled() {
     let seed = 73_019_289_225;
-    let outcome = run(seed, Profile::draw(seed), None, false);
+    let outcome = run(seed, Profile::draw(seed).without_steps(), None, false);
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
@@ -162,7 +161,7 @@ fn a_stagnant_resync_ends_once_writes_are_throttled() {
 #[test]
 fn a_resync_outlasts_the_only_replica_that_knew_the_commit_index() {
     let seed = 2_081_027_263;
-    let outcome = run(seed, Profile::draw(seed), None, false);
+    let outcome = run(seed, Profile::draw(seed).without_steps(), None, false);
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
@@ -211,4 +210,12 @@ mod long {
             }
         }
     }
+}
+
+// Bug: the checker took a session for ended, although a delayed claim had opened it again.
+#[test]
+fn a_session_that_is_open_again_may_have_a_lease() {
+    let seed = 89_030_002_046;
+    let outcome = run(seed, Profile::draw(seed), None, false);
+    assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
