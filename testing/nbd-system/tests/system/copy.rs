@@ -375,10 +375,13 @@ mod long {
         let file = fixture.path("image");
         random_file(&file, 256);
         let leader = fixture.cluster.wait_leader();
+        let applied =
+            || fixture.cluster.at(leader).metric("raft_applied{shard=\"0\"}").unwrap_or(0.0);
+        let before = applied();
         let mut child =
             fixture.nbdctl(&["import", file.to_str().unwrap(), "vol1"]).spawn().unwrap();
-        thread::sleep(Duration::from_millis(700));
-        assert!(child.try_wait().unwrap().is_none(), "the import is still running");
+        nbd_testkit::wait_until("the first writes of the import", || applied() > before + 40.0);
+        assert!(child.try_wait().unwrap().is_none(), "the import has ended before the kill");
         fixture.cluster.at_mut(leader).kill_9();
         assert!(child.wait().unwrap().success());
         assert!(fixture.read_volume("vol1") == fs::read(&file).unwrap());
