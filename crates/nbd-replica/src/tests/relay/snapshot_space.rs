@@ -78,6 +78,9 @@ async fn start_small_with(chunks: u64, tuning: Tuning) -> Leader {
     disk.set_capacity(capacity);
     let leader = start_with(&disk, tuning).await;
     let space = &leader.hosted.hosting.reservations.space;
+    // A node allocates this file shortly after its start, and it takes the space of 64 chunks.
+    wait_until("the spare file", || space.has_spare_file()).await;
+    space.refresh().unwrap();
     while space.available_bytes() > chunks * CHUNK_BYTES {
         capacity -= space.available_bytes() - chunks * CHUNK_BYTES;
         disk.set_capacity(capacity);
