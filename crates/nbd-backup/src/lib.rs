@@ -39,7 +39,7 @@ pub use identity::{Home, Homes, LiveVolume, Origin};
 pub use key::Key;
 pub use lease::{Lease, Leases};
 pub use manifest::{Backup, Listing, Settings};
-pub use progress::Progress;
+pub use progress::{Downloads, Progress};
 pub use prune::{PruneOptions, PruneReport};
 pub use reader::{Reader, Region};
 pub use repository::Repository;

@@ -15,7 +15,7 @@ use crate::limits::format::{HEADER_BYTES_MAX, VERSION};
 use crate::piece::{Compressed, Role};
 use crate::reader::Cache;
 use crate::store::{Object, Store, StoreErrorKind};
-use crate::{Backup, Damage, Error, Id, Key, Result, VolumeId};
+use crate::{Backup, Damage, Downloads, Error, Id, Key, Result, VolumeId};
 
 pub(crate) const HEADER_PATH: &str = "repository.json";
 
@@ -205,7 +205,9 @@ pub(crate) async fn read_sealed<T: DeserializeOwned>(
 }
 
 async fn download(store: &dyn Store, path: &str, range: Range<u64>) -> Result<Download> {
-    match store.get_range(path, range).await {
+    let answer = store.get_range(path, range).await;
+    Downloads::add_one();
+    match answer {
         Err(error) if error.is_not_found() => Ok(Err(Damage::MISSING)),
         Err(error) if error.kind() == StoreErrorKind::Unreadable => {
             Ok(Err(if store.is_archived(path) { Damage::ARCHIVED } else { Damage::UNREADABLE }))

@@ -2,7 +2,7 @@
 
 use super::small_history;
 use crate::testing::{CHUNK, Fault, MIB, PAGE, World, noise};
-use crate::{Error, FullReason};
+use crate::{Downloads, Error, FullReason, Progress};
 
 const DAMAGE: [fn(&World, &str); 6] = [
     |world, path| world.store.break_sector(path, 0),
@@ -163,4 +163,18 @@ async fn the_maps_show_where_two_backups_differ() {
     assert_eq!(compare(&old, &new).await, [CHUNK..3 * CHUNK, PAGE..PAGE + CHUNK, cut_off]);
     world.store.remove(&old_packs[1]);
     assert!(compare(&new, &old).await.into_iter().eq(Some(0..PAGE + 512)));
+}
+
+#[tokio::test]
+async fn a_read_back_and_a_prune_show_downloads_while_their_bytes_stand_still() {
+    let mut world = World::new(MIB).await;
+    world.volume.write(0, b"data");
+    world.backup().await.unwrap();
+    world.store.pass_minutes(30 * 24 * 60);
+    (world.options.read_back, world.progress) = (true, Progress::default());
+    let [backup, prune] = [(); 2].map(|()| Downloads::default());
+    backup.observe(world.backup()).await.unwrap();
+    prune.observe(world.prune("hourly:9")).await.unwrap();
+    // The backup reads a manifest, the index, a page and a chunk. The prune reads two manifests.
+    assert_eq!((backup.count(), prune.count(), world.progress.bytes()), (4, 3, (0, 0)));
 }

@@ -2,12 +2,14 @@
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
+use std::pin::pin;
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_access::Principal;
 use nbd_api::Volume;
+use nbd_backup::Downloads;
 use nbd_copy::backup::{Attempt, JobBackups};
 use nbd_copy::{Call, Failure, FailureKind, ManagedCluster, Progress, RateLimit};
 use nbd_copy::{check_complete, human};
@@ -31,12 +33,12 @@ const ELECTION_WAIT: Duration = Duration::from_secs(20);
 /// Another job or a timer may have the lock of a volume, which mostly ends within seconds.
 const CONFLICT_RETRIES: u32 = 3;
 
-/// A step may go without progress for this long, plus the time to read back its volume.
+/// A step may go without progress for this long, plus a time that grows with its volume.
 const STALL_MIN: Duration = Duration::from_mins(15);
-const READ_BACK_BYTES_PER_SECOND: u64 = 20 << 20;
+const STALL_BYTES_PER_SECOND: u64 = 20 << 20;
 
-/// A backup reads back the packs for at most this much of a volume between two signs of progress.
-const READ_BACK_BYTES_MAX: u64 = 256 << 30;
+/// Listing the changes and the packs shows no progress, but covers only this much at a time.
+const STALL_BYTES_MAX: u64 = 256 << 30;
 
 /// A backup gives way to other volumes after one period of its job, but not before this time.
 const TURN_MIN: Duration = Duration::from_hours(1);
@@ -270,45 +272,57 @@ impl Pass {
     /// Runs a step for these `volumes`. Cancels it if it holds up the other volumes.
     async fn watch<T>(
         &self,
-        mut step: Call<'_, T>,
+        step: Call<'_, T>,
         progress: &Progress,
         volumes: &[Volume],
     ) -> Result<T, Failure> {
+        let bytes: u64 = volumes.iter().map(|volume| volume.size.min(STALL_BYTES_MAX)).sum();
+        let patience = STALL_MIN + Duration::from_secs(bytes / STALL_BYTES_PER_SECOND);
+        let turn = period(&self.job.settings).unsigned_abs().max(TURN_MIN);
+        let turn = turn.saturating_mul(u32::try_from(volumes.len().max(1)).unwrap_or(u32::MAX));
+        let downloads = Downloads::default();
+        let mut step = pin!(downloads.observe(step));
         let reason = tokio::select! {
             biased;
             () = self.stop.cancelled() => None,
             result = &mut step => return result,
-            reason = self.overrun(progress, volumes) => {
+            reason = overrun(progress, || downloads.count(), &self.tally, patience, turn) => {
                 Some(Failure::new(FailureKind::Other, reason))
             }
         };
         progress.cancel();
         step.await.map_err(|failure| reason.unwrap_or(failure))
     }
+}
 
-    /// Counts the bytes of a step until it has taken too long, and then says why.
-    async fn overrun(&self, progress: &Progress, volumes: &[Volume]) -> String {
-        let bytes: u64 = volumes.iter().map(|volume| volume.size.min(READ_BACK_BYTES_MAX)).sum();
-        let read_back = bytes / READ_BACK_BYTES_PER_SECOND;
-        let patience = STALL_MIN + Duration::from_secs(read_back);
-        let turn = period(&self.job.settings).unsigned_abs().max(TURN_MIN);
-        let turn = turn.saturating_mul(u32::try_from(volumes.len().max(1)).unwrap_or(u32::MAX));
-        let (started_at, mut advanced_at, mut seen) = (Instant::now(), Instant::now(), (0, 0));
-        while advanced_at.elapsed() < patience {
-            sleep(WATCH_INTERVAL).await;
-            let bytes = progress.bytes();
-            if bytes == seen {
-                continue;
-            }
-            self.tally.lock().note.read_bytes += bytes.0.saturating_sub(seen.0);
-            (seen, advanced_at) = (bytes, Instant::now());
-            if started_at.elapsed() > turn && bytes.0 > 0 {
-                let time = human::time(turn.as_secs());
-                return format!("not finished after {time}; the next attempt continues the work");
-            }
+/// Counts the bytes of a step until it has taken too long, and then says why.
+pub(super) async fn overrun(
+    progress: &Progress,
+    downloads: impl Fn() -> u64,
+    tally: &Mutex<Tally>,
+    patience: Duration,
+    turn: Duration,
+) -> String {
+    let (started_at, mut advanced_at) = (Instant::now(), Instant::now());
+    let (mut seen, mut seen_downloads) = ((0, 0), 0);
+    while advanced_at.elapsed() < patience {
+        sleep(WATCH_INTERVAL).await;
+        // Downloads end no turn, because each attempt might be cancelled in the same read-back.
+        if downloads() != seen_downloads {
+            (seen_downloads, advanced_at) = (downloads(), Instant::now());
         }
-        format!("no progress for {}", human::time(patience.as_secs()))
+        let bytes = progress.bytes();
+        if bytes == seen {
+            continue;
+        }
+        tally.lock().note.read_bytes += bytes.0.saturating_sub(seen.0);
+        (seen, advanced_at) = (bytes, Instant::now());
+        if started_at.elapsed() > turn && bytes.0 > 0 {
+            let time = human::time(turn.as_secs());
+            return format!("not finished after {time}; the next attempt continues the work");
+        }
     }
+    format!("no progress for {}", human::time(patience.as_secs()))
 }
 
 /// Two runs that lock at the same moment both yield.

@@ -1,5 +1,7 @@
 //! Tests of the schedule, the record and the warnings.
 
+use std::time::Duration;
+
 use jiff::{SignedDuration, Timestamp};
 use nbd_api::job::JobSettings;
 use nbd_api::{STANDBY_OF_LABEL, Volume};
@@ -8,6 +10,7 @@ use nbd_model::cluster_map::RECORD_BYTES_MAX;
 use nbd_rpc::v1;
 
 use super::health::of_job;
+use super::pass::overrun;
 use super::record::{JOBS_MAX, Jobs, Outcome, RunState, SETTINGS_BYTES_MAX, StoredJob, check};
 use super::runner::events;
 use super::tally::Tally;
@@ -242,4 +245,15 @@ fn the_largest_results_fit_into_the_record() {
     job.departure.clone_from(&job.damage);
     let bytes = serde_json::to_vec(&job).unwrap().len() + SETTINGS_BYTES_MAX;
     assert!(bytes * JOBS_MAX < RECORD_BYTES_MAX, "{bytes}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_that_only_downloads_is_cancelled_when_its_downloads_end() {
+    let (progress, tally) = (crate::copies::progress(String::new()), Tally::default().into());
+    let started_at = tokio::time::Instant::now();
+    let minutes = || started_at.elapsed().as_secs() / 60;
+    let (patience, turn) = (Duration::from_mins(15), Duration::from_hours(1));
+    let reason = overrun(&progress, || minutes().min(90), &tally, patience, turn).await;
+    assert!(reason.starts_with("no progress"), "{reason}");
+    assert_eq!((minutes(), tally.lock().note.read_bytes), (90 + 15, 0));
 }
