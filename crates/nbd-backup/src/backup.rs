@@ -25,7 +25,7 @@ use self::read_back::Share;
 use self::section::Section;
 use self::start::{Start, Survey};
 pub use self::together::{GroupError, Member, back_up_together};
-use crate::limits::format::{CHUNK_BYTES, VOLUME_BYTES_MAX};
+use crate::limits::format::{CHUNK_BYTES, SECTION_CHUNKS, VOLUME_BYTES_MAX};
 use crate::limits::{CHECKPOINT_INTERVAL, READS_MAX, UPLOADS_MAX};
 use crate::lock::Lock;
 use crate::manifest::{ManifestName, Remaining};
@@ -223,7 +223,7 @@ impl Run<'_> {
     }
 
     async fn copy_section(&mut self, number: u64) -> Result<()> {
-        let Context { volume, source, progress, .. } = self.context;
+        let Context { volume, source, options, progress, .. } = self.context;
         let snapshot = self.report.backup.snapshot.clone();
         let (mut section, plan) = progress.unless_stopped(self.prepare(number)).await?;
         let sizes = plan.read.runs().map(|run| read::byte_count(&run, snapshot.size));
@@ -242,6 +242,13 @@ impl Run<'_> {
         backup.data_bytes =
             snapshot.size.min(backup.data_bytes + section.chunk_count() * CHUNK_BYTES);
         backup.stored_bytes += section.packs().values().copied().map(u64::from).sum::<u64>();
+        // Unchanged sections have no batches, but reading them back can take days.
+        let next = (number + 1) * SECTION_CHUNKS;
+        if next < backup.chunk_count()
+            && self.last_checkpoint.elapsed() >= options.checkpoint_interval
+        {
+            self.checkpoint(&mut section, &plan, next).await?;
+        }
         Ok(())
     }
 
@@ -252,7 +259,10 @@ impl Run<'_> {
         let uploads_max = if options.saves_memory { 1 } else { UPLOADS_MAX };
         let mut section = Section::new(volume, number, uploads_max);
         let mut losses = section.load(backup.sections.get(&number).copied()).await?;
-        section.read_back(self.share, &mut losses).await?;
+        // An interrupted run has read back each section that it began, and marked the damage.
+        if number * SECTION_CHUNKS >= self.remaining.from {
+            section.read_back(self.share, &mut losses).await?;
+        }
         for damage in losses.packs.values() {
             volume.mark_damaged(damage).await;
         }

@@ -79,13 +79,17 @@ impl Survey {
         let existing = Vec::from_iter(existing.into_iter().filter(|it| !unnamed.contains(it)));
 
         let cluster = previous.as_ref().map(|previous| previous.snapshot.cluster.clone());
-        let share = previous.filter(|_| options.read_back).map(|it| Share::after(&it, now));
-        let share = share.unwrap_or_default();
+        let before = complete.iter().nth_back(1).map_or(0, |name| name.sequence);
+        let share = previous.filter(|_| options.read_back).map(|it| Share::after(&it, before, now));
+        let mut share = share.unwrap_or_default();
         let resumable = |it: &Backup| match chosen {
             Some(chosen) => it.snapshot == *chosen,
             None => old_snapshots.contains(&it.snapshot),
         };
         let origin = partial.filter(resumable).or(base).filter(|_| !options.full);
+        if let Some(partial) = origin.as_ref().filter(|it| it.remaining.is_some()) {
+            share = share.begun_by(partial);
+        }
         let remaining = remaining(origin.as_ref(), &existing);
         Ok(Self {
             names,

@@ -3,8 +3,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use jiff::Timestamp;
+
 use super::{assert_recovers, small_history};
-use crate::testing::{CHUNK, Fault, MIB, World, noise};
+use crate::testing::{CHUNK, Fault, MIB, SECTION, World, noise};
 use crate::{Error, FullReason, Snapshot};
 
 #[tokio::test]
@@ -145,4 +147,39 @@ async fn a_stopped_backup_saves_its_work_and_unlocks() {
     assert_eq!((report.read_bytes, report.full), (total - done, Some(FullReason::FirstBackup)));
     assert_eq!(report.backup.data_bytes, 100 * CHUNK);
     world.restore(&report.backup).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_resumed_backup_of_an_unchanged_volume_continues_its_read_back() {
+    let mut start = World::new(3 * SECTION).await;
+    (0..3).for_each(|number| start.volume.write(number * SECTION, &noise(number, 1 << 16)));
+    start.backup().await.unwrap();
+    (start.options.read_back, start.options.checkpoint_interval) = (true, Duration::ZERO);
+    for days in [7, 30] {
+        let start = start.fork();
+        start.store.pass_minutes(days * 24 * 60);
+        start.volume.edit(|it| it.clock = Timestamp::UNIX_EPOCH + Duration::from_hours(days * 24));
+        let whole = start.fork().backup().await.unwrap().backup;
+        let mut chunks_read = Vec::new();
+        for at in 0.. {
+            let world = start.fork();
+            if world.process(Fault::Kill, at).backup().await.is_ok() {
+                break;
+            }
+            world.store.pass_minutes(3 * 24 * 60);
+            world.store.take_counts();
+            let report = world.backup().await.unwrap();
+            if report.resumed {
+                chunks_read.push(world.store.take_counts().received / CHUNK);
+                assert_eq!(report.backup.read_back, whole.read_back);
+                world.restore(&report.backup).await.unwrap();
+                // The next backup makes up for the three days between the attempts.
+                let next = world.backup().await.unwrap().backup.read_back;
+                assert_eq!(next.wrapping_sub(whole.read_back) / (u32::MAX / 30), 3);
+            }
+        }
+        chunks_read.dedup();
+        // Only the whole circle is sure to have all three packs.
+        assert!(if days == 30 { chunks_read == [2, 1] } else { !chunks_read.is_empty() });
+    }
 }
