@@ -79,9 +79,7 @@ impl Store for DirectoryStore {
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
-        let mut files = self.run(prefix, Root::files_below).await?;
-        files.retain(|file| !is_unfinished(&file.path));
-        Ok(files)
+        self.run(prefix, |root, path| root.files_below(path, |it| !is_unfinished(it))).await
     }
 
     async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
@@ -100,10 +98,8 @@ impl Store for DirectoryStore {
     }
 
     async fn delete_unfinished(&self, prefix: &str) -> Result<(), StoreError> {
-        for file in self.run(prefix, Root::files_below).await? {
-            if is_unfinished(&file.path) {
-                self.delete(&file.path).await?;
-            }
+        for file in self.run(prefix, |root, path| root.files_below(path, is_unfinished)).await? {
+            self.delete(&file.path).await?;
         }
         Ok(())
     }
@@ -126,7 +122,12 @@ impl Root {
         if current == Some(opened) { Ok(()) } else { Err(no_directory(&self.path)) }
     }
 
-    fn files_below(&self, prefix: &Path) -> Result<Vec<Object>, StoreError> {
+    /// Drops unwanted paths during the walk, because a volume can have millions of packs.
+    fn files_below(
+        &self,
+        prefix: &Path,
+        wanted: fn(&str) -> bool,
+    ) -> Result<Vec<Object>, StoreError> {
         let mut files = Vec::new();
         for (name, metadata) in self.entries(prefix)? {
             let path = prefix.join(name);
@@ -135,9 +136,10 @@ impl Root {
                 let modified = metadata.modified().and_then(time);
                 let modified = modified.map_err(self.failed("examine", &path))?;
                 let size = metadata.len();
-                files.push(Object { path: path.display().to_string(), size, modified });
+                let file = Object { path: path.display().to_string(), size, modified };
+                files.extend(wanted(&file.path).then_some(file));
             } else if may_hold_objects(&path) {
-                files.extend(self.files_below(&path)?);
+                files.extend(self.files_below(&path, wanted)?);
             }
         }
         Ok(files)
@@ -281,6 +283,7 @@ mod tests {
         fs::write(root.join("v/packs/b#1"), "cont").unwrap();
         let files = || fs::read_dir(root.join("v/packs")).unwrap().count();
         assert_eq!((files(), store.list("v").await.unwrap().len()), (2, 1));
+        assert_eq!(store.root.files_below(Path::new("v"), is_unfinished).unwrap().len(), 1);
         store.delete_unfinished("v").await.unwrap();
         assert_eq!((files(), store.list("v").await.unwrap().len()), (1, 1));
     }
