@@ -294,12 +294,14 @@ impl VolumeStore {
         let mut broken = BTreeMap::new();
         for section in sections(backups) {
             let list = self.list_packs(section).await?;
-            for (place, users) in indexes(backups, section) {
-                let index = catch_damage(self.read_index(section, place).await)?;
+            let users = indexes(backups, section);
+            let mut reads = self.read_indexes(section, users.keys().copied().collect());
+            while let Some((place, index)) = reads.next().await {
+                let index = catch_damage(index)?;
                 if let Err(damage) =
                     index.and_then(|it| self.require_packs(section, &list, &it.packs))
                 {
-                    broken.extend(users.into_iter().map(|id| (id, damage.clone())));
+                    broken.extend(users[&place].iter().map(|id| (*id, damage.clone())));
                 }
             }
         }

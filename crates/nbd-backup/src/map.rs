@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, BufMut as _};
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
 use serde::{Deserialize, Serialize};
 
+use crate::limits::SPANS_MAX;
 use crate::limits::format::PAGE_CHUNKS;
 use crate::piece::{Compressed, Piece, Place, Role, blocking};
 use crate::repository::VolumeStore;
@@ -54,6 +57,16 @@ impl VolumeStore {
         let stored = self.fetch(vec![piece]).await?.remove(0).1?;
         let malformed = self.damage(piece, Damage::MALFORMED);
         blocking(move || Ok(Index::decode(piece, &stored).ok_or(malformed)?)).await
+    }
+
+    /// Reads a few indexes at once, and keeps their order. Each can be as large as a span.
+    pub(crate) fn read_indexes(
+        &self,
+        section: u64,
+        places: Vec<Place>,
+    ) -> BoxStream<'_, (Place, Result<Index>)> {
+        let read = move |place| async move { (place, self.read_index(section, place).await) };
+        stream::iter(places).map(read).buffered(SPANS_MAX).boxed()
     }
 }
 

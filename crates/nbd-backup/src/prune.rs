@@ -262,8 +262,9 @@ impl Prune<'_> {
     async fn sweep(&mut self, section: u64, kept: &[Backup]) -> Result<()> {
         let volume = self.volume;
         let mut unused = volume.list_packs(section).await?;
-        for place in indexes(kept, section).into_keys() {
-            let needed = volume.read_index(section, place).await?.packs;
+        let mut reads = volume.read_indexes(section, indexes(kept, section).into_keys().collect());
+        while let Some((_, index)) = reads.next().await {
+            let needed = index?.packs;
             unused.sizes.retain(|pack, _| !needed.contains_key(pack));
             unused.marks.retain(|(pack, _)| !needed.contains_key(pack));
         }

@@ -150,3 +150,29 @@ async fn a_damaged_partial_backup_does_not_stop_a_prune() {
         assert_eq!(world.store.paths(""), old);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_index_does_not_hold_up_the_next_ones() {
+    let world = World::new(4096).await;
+    for round in 1..=4 {
+        world.volume.write(0, &[round]);
+        world.backup().await.unwrap();
+    }
+    let backups = world.backups().await;
+    // The four indexes are the last requests of both.
+    let work = async |world: &World, sweeps| {
+        if sweeps {
+            world.prune_with(PruneOptions { dry_run: true, ..Default::default() }).await.unwrap();
+        } else {
+            world.open().await.volume(world.id).find_broken(&backups).await.unwrap();
+        }
+    };
+    for sweeps in [false, true] {
+        world.store.take_counts();
+        work(&world, sweeps).await;
+        let all = world.store.take_counts().requests;
+        let process = world.process(Fault::Delay, usize::try_from(all).unwrap() - 4);
+        tokio::time::timeout(Duration::from_secs(1), work(&process, sweeps)).await.unwrap_err();
+        assert_eq!(world.store.take_counts().requests, all - 1);
+    }
+}
