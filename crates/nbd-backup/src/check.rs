@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use nbd_model::limits::to_usize;
 use rand::seq::SliceRandom as _;
 
 use crate::error::catch_damage;
 use crate::limits::{CHECK_CHUNKS_MAX, CHECK_PAGES_MAX};
 use crate::manifest::{indexes, sections};
-use crate::map::{Index, decode_page};
-use crate::pack::{Mark, PackList};
+use crate::map::{Index, Table, decode_page};
+use crate::pack::{Fetched, Mark, PackList};
 use crate::piece::{Compressed, Piece, Role, blocking};
 use crate::repository::VolumeStore;
 use crate::{Backup, Damage, Id, Progress, Repository, Result, VolumeId};
@@ -51,14 +52,16 @@ struct Check<'a> {
 struct Survey {
     /// The packs of all indexes, without pages.
     needed: Index,
-    /// The distinct pages, in groups of neighbours.
-    pages: BTreeMap<u64, BTreeSet<Piece>>,
+    /// The distinct pages, in groups of neighbours. Each has its rank in the order of the backups.
+    pages: BTreeMap<u64, BTreeMap<Piece, usize>>,
     /// The packs that have pages or indexes, and thus no chunks.
     map_packs: BTreeSet<Id>,
     /// The packs whose chunks are read.
     sample: BTreeSet<Id>,
     /// The chunks to read next.
     chunks: BTreeSet<Piece>,
+    /// The last queued version of each chunk in this group. The next backup mostly repeats it.
+    queued: Table,
     /// The reason for each damaged pack.
     damaged: BTreeMap<Id, &'static str>,
 }
@@ -113,24 +116,31 @@ impl Check<'_> {
     async fn check_section(&mut self, section: u64, backups: &[Backup]) -> Result<()> {
         let users = indexes(backups, section);
         let mut survey = Survey::default();
-        for place in users.keys() {
-            survey.add(place.pack, catch_damage(self.volume.read_index(section, *place).await)?);
+        let mut seen = BTreeSet::new();
+        for place in backups.iter().filter_map(|backup| backup.sections.get(&section)) {
+            if seen.insert(place) {
+                let index = catch_damage(self.volume.read_index(section, *place).await)?;
+                survey.add(place.pack, index);
+            }
         }
         let list = self.volume.list_packs(section).await?;
         survey.compare(&list, self.read_share);
         self.report.packs += survey.needed.packs.len() as u64;
         self.report.read_packs += (survey.sample.len() + survey.map_packs.len()) as u64;
 
-        while let Some((_, mut pages)) = survey.pages.pop_first() {
-            while !pages.is_empty() {
-                let batch = (0..CHECK_PAGES_MAX).map_while(|_| pages.pop_first()).collect();
-                survey = self.read(survey, batch).await?;
-                if pages.is_empty() || survey.chunks.len() >= CHECK_CHUNKS_MAX {
-                    let chunks = std::mem::take(&mut survey.chunks);
-                    self.progress.add_work(chunks.iter().map(chunk_bytes).sum());
-                    survey = self.read(survey, chunks).await?;
+        while let Some((_, ranks)) = survey.pages.pop_first() {
+            let mut pages = Vec::from_iter(ranks.keys().copied());
+            pages.sort_by_cached_key(|page| ranks[page]);
+            for batch in pages.chunks(to_usize(CHECK_PAGES_MAX)) {
+                let mut batch = self.volume.fetch(batch.to_vec()).await?;
+                batch.sort_by_key(|(page, _)| ranks[page]);
+                survey = survey.decode(batch).await?;
+                if survey.chunks.len() >= CHECK_CHUNKS_MAX {
+                    survey = self.read_chunks(survey).await?;
                 }
             }
+            survey = self.read_chunks(survey).await?;
+            survey.queued.clear();
         }
         self.update_marks(section, &survey, &list).await;
         if survey.damaged.is_empty() {
@@ -150,25 +160,16 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Downloads and decodes pages or chunks.
-    async fn read(&mut self, mut survey: Survey, pieces: BTreeSet<Piece>) -> Result<Survey> {
-        let mut spans = self.volume.fetch_spans(pieces.into_iter().collect());
+    /// Downloads and decodes the queued chunks.
+    async fn read_chunks(&mut self, mut survey: Survey) -> Result<Survey> {
+        let chunks = std::mem::take(&mut survey.chunks);
+        self.progress.add_work(chunks.iter().map(chunk_bytes).sum());
+        let mut spans = self.volume.fetch_spans(chunks.into_iter().collect());
         while let Some(span) = spans.try_next().await? {
             let bytes = span.iter().map(|(piece, _)| chunk_bytes(piece)).sum();
             self.report.read_bytes += bytes;
             self.progress.advance(bytes);
-            survey = blocking(move || {
-                for (piece, content) in span {
-                    let reason = match content {
-                        Ok(content) if survey.accept(piece.role, &content) => continue,
-                        Ok(_) => Damage::MALFORMED,
-                        Err(damage) => damage.reason,
-                    };
-                    survey.damaged.entry(piece.place.pack).or_insert(reason);
-                }
-                Ok(survey)
-            })
-            .await?;
+            survey = survey.decode(span).await?;
         }
         Ok(survey)
     }
@@ -204,7 +205,9 @@ impl Survey {
             Ok(index) => {
                 self.map_packs.insert(pack);
                 for (number, page) in index.pages.keys().zip(index.pieces()) {
-                    self.pages.entry(number / CHECK_PAGES_MAX).or_default().insert(page);
+                    let group = self.pages.entry(number / CHECK_PAGES_MAX).or_default();
+                    let rank = group.len();
+                    group.entry(page).or_insert(rank);
                     self.map_packs.insert(page.place.pack);
                 }
                 self.needed.packs.extend(index.packs);
@@ -232,14 +235,34 @@ impl Survey {
         self.sample.extend(drawn.map(|(_, pack)| pack));
     }
 
+    /// Notes the damage in downloaded pages or chunks.
+    async fn decode(mut self, pieces: Fetched) -> Result<Self> {
+        blocking(move || {
+            for (piece, content) in pieces {
+                let reason = match content {
+                    Ok(content) if self.accept(piece.role, &content) => continue,
+                    Ok(_) => Damage::MALFORMED,
+                    Err(damage) => damage.reason,
+                };
+                self.damaged.entry(piece.place.pack).or_insert(reason);
+            }
+            Ok(self)
+        })
+        .await
+    }
+
     /// Whether a page or chunk follows the format. Queues a page's chunks that are in the sample.
     fn accept(&mut self, role: Role, content: &Compressed) -> bool {
         if let Role::Chunk(_) = role {
             return content.content(role).is_some();
         }
         let Some(chunks) = decode_page(role, content) else { return false };
-        let sampled = chunks.iter().filter(|(_, place)| self.sample.contains(&place.pack));
-        self.chunks.extend(sampled.map(|(chunk, place)| Role::Chunk(*chunk).at(*place)));
+        for (&chunk, &place) in &chunks {
+            if self.sample.contains(&place.pack) && self.queued.insert(chunk, place) != Some(place)
+            {
+                self.chunks.insert(Role::Chunk(chunk).at(place));
+            }
+        }
         chunks.values().all(|place| self.needed.covers(*place))
     }
 }

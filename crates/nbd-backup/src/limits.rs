@@ -99,7 +99,8 @@ pub(crate) const MAPPING_BYTES_MIN: usize = 16 << 10;
 pub(crate) const CHECK_PAGES_MAX: u64 = 16;
 
 /// A long history has many versions of these chunks. This many references take about 40 MiB.
-pub(crate) const CHECK_CHUNKS_MAX: usize = 1 << 18;
+/// Tests must reach the limit with little data.
+pub(crate) const CHECK_CHUNKS_MAX: usize = if cfg!(test) { 64 } else { 1 << 18 };
 
 /// The stored bytes that one step of read-ahead fetches, with about one request for each pack.
 pub(crate) const WINDOW_BYTES_MAX: u64 = 24 << 20;

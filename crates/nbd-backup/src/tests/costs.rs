@@ -124,3 +124,21 @@ async fn reading_a_repository_writes_nothing() {
     assert_eq!(world.check(1.0).await.backups, 2);
     assert_eq!(world.store.take_counts().writes, 0);
 }
+
+#[tokio::test]
+async fn a_check_reads_each_chunk_of_a_long_history_once() {
+    let world = World::new(100 * CHUNK).await;
+    (0..100).for_each(|number| world.volume.write(number * CHUNK, &noise(number, 8000)));
+    let (mut known, mut chunk_bytes) = (Vec::new(), 0);
+    for round in 0..50 {
+        world.volume.write(round * 37 % 100 * CHUNK, &noise(100 + round, 8000));
+        world.backup().await.unwrap();
+        // The larger of the two new packs has the chunks.
+        let packs = world.data_packs();
+        let new = packs.iter().find(|pack| !known.contains(*pack)).unwrap();
+        chunk_bytes += world.store.content(new).len() as u64;
+        known = packs;
+    }
+    let report = world.check(1.0).await;
+    assert_eq!((report.read_bytes, report.damage), (chunk_bytes, vec![]));
+}
