@@ -26,7 +26,11 @@ impl Budget {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let page = Arc::clone(&self.0).try_acquire_many_owned(bytes).map_err(|_| {
             let limit = LISTING_BYTES_MAX >> 20;
-            let message = format!("the listings exceed {limit} MiB; check the server");
+            let message = format!(
+                "the listings exceed the {limit} MiB that a control API allows; if old backups \
+                 have piled up, delete some with `nbdctl repo prune`, which has no such limit, \
+                 and give the job a --keep; otherwise check the server"
+            );
             StoreError::new(StoreErrorKind::Other, message)
         })?;
         let _ = PAGES.try_with(|pages| pages.borrow_mut().push(page));
@@ -49,5 +53,7 @@ mod tests {
             let pages = async { [LISTING_BYTES_MAX, 1].map(|bytes| budget.take(bytes).is_ok()) };
             assert_eq!(counted(pages).await, [true, false]);
         }
+        let refusal = budget.take(LISTING_BYTES_MAX + 1).unwrap_err().to_string();
+        assert!(refusal.contains("old backups") && refusal.contains("repo prune"), "{refusal}");
     }
 }
