@@ -1449,6 +1449,10 @@ pub struct ManifestRequest {
     /// Maximum number of chunks to list. The source may list fewer.
     #[prost(uint32, tag = "4")]
     pub chunks_max: u32,
+    /// The caller has copied a whole pass up to `since`. The source may then list unchanged regions as
+    /// `present` without reading them.
+    #[prost(bool, tag = "5")]
+    pub skips_unchanged: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ManifestReply {

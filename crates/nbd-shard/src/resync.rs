@@ -79,6 +79,14 @@ pub enum ResyncStep {
         /// The page starts after this chunk, or at the beginning if `None`.
         after: Option<ChunkKey>,
     },
+    /// Like `Page`, but the source may skip its unchanged regions; see
+    /// [`nbd_store::StoredShard::manifest_of_changes`].
+    Changes {
+        /// The snapshot of the pass before.
+        since: LogIndex,
+        /// As for `Page`.
+        after: Option<ChunkKey>,
+    },
     /// Fetch and store these chunks, skipping those that are already stored in the same version.
     Fetch {
         /// The chunks and their versions.
@@ -213,6 +221,8 @@ pub struct Resync {
     /// Chunks to be requested before the comparison continues: the source has no current version.
     trimmed: Vec<ChunkKey>,
     passes: PassTracker,
+    /// The snapshot's index and [`CopyPass::checkpointed`] of the last pass that has ended.
+    copied: Option<(LogIndex, LogIndex)>,
     round: u32,
     failures: u32,
     space: SpaceAttempts,
@@ -275,6 +285,7 @@ impl Resync {
             gone: Vec::new(),
             trimmed: Vec::new(),
             passes: PassTracker::new(pass_bytes_max),
+            copied: None,
             round: 0,
             failures: 0,
             space: SpaceAttempts::default(),
@@ -430,6 +441,7 @@ impl Resync {
                     }
                     return Phase::Copying(copy_pass);
                 }
+                self.copied = Some((copy_pass.snapshot.applied, copy_pass.checkpointed));
                 if result != ResyncStepResult::LogSuffices && self.passes.need_another(now) {
                     return Phase::AwaitingSnapshot { since: copy_pass.snapshot.applied };
                 }
@@ -544,6 +556,10 @@ impl Resync {
             Phase::Start | Phase::Flushing { .. } => ResyncStep::Checkpoint,
             Phase::AwaitingSnapshot { since } => ResyncStep::Snapshot { since: *since },
             Phase::Copying(copy_pass) => match &copy_pass.page {
+                // A flush of the receiver's own entries may have recreated a chunk anywhere.
+                None if self.copied == Some((copy_pass.since, copy_pass.checkpointed)) => {
+                    ResyncStep::Changes { since: copy_pass.since, after: copy_pass.after }
+                }
                 None => ResyncStep::Page { since: copy_pass.since, after: copy_pass.after },
                 Some((chunks, source_chunks)) if chunks.is_empty() => {
                     ResyncStep::Remove(source_chunks.clone())

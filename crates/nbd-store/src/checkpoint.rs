@@ -763,7 +763,7 @@ impl Checkpointer {
         if is_last {
             for (shard, frozen) in &freeze.shards {
                 let changes = Arc::clone(&shard.state.read().changes);
-                changes.record(&frozen.overlay);
+                changes.record(&frozen.overlay, frozen.metadata.applied);
                 let done = shard.state.write().frozen.take();
                 changes.forget_unneeded(&frozen.metadata.references, &self.base.ids_of(shard.id));
                 self.gauge.space.pending_changed(frozen.overlay.pending_chunks(), 0);

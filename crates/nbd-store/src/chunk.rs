@@ -3,6 +3,7 @@
 //! - [`meta`]: the metadata of one chunk; [`record`]: the other records of the database.
 //! - [`history`]: the versions of a chunk that snapshots need; [`counts`]: rows for each volume.
 //! - [`slots`]: which slots are in use; [`unbacked`]: which have no disk space.
+//! - [`gaps`]: the keys that a manifest does not list.
 //! - [`database`]: the metadata database, redb on our own disk trait.
 //!
 //! [`Base`] combines these parts for readers. Its cache must follow the newest durable transaction;
@@ -11,6 +12,7 @@
 mod backend;
 pub(crate) mod counts;
 pub(crate) mod database;
+pub(crate) mod gaps;
 pub(crate) mod history;
 pub(crate) mod meta;
 pub(crate) mod owners;

@@ -93,7 +93,7 @@ pub struct ManifestPage {
     pub applied: LogIndex,
     /// The chunks that changed after the requested index.
     pub chunks: Vec<ChunkVersion>,
-    /// All allocated chunks in the page's key range.
+    /// All allocated chunks in the page's key range, and any regions that the page has skipped.
     pub present: Vec<ChunkRun>,
     /// The last key of this page, after which the next page starts. `None` on the last page.
     pub next: Option<ChunkKey>,
@@ -287,11 +287,16 @@ impl ManifestPage {
             let bytes = u64::from(blocks) * BLOCK_BYTES;
             self.chunks.push(ChunkVersion { volume, chunk, last_index, bytes });
         }
+        self.add_present((volume, chunk), chunk.next());
+    }
+
+    /// Appends the chunks from `start` to `end`, which the receiver keeps. There is at least one.
+    pub(crate) fn add_present(&mut self, (volume, start): ChunkKey, end: ChunkIndex) {
         match self.present.last_mut() {
-            Some(run) if run.volume == volume && run.end == chunk => run.end = chunk.next(),
-            _ => self.present.push(ChunkRun { volume, start: chunk, end: chunk.next() }),
+            Some(run) if run.volume == volume && run.end == start => run.end = end,
+            _ => self.present.push(ChunkRun { volume, start, end }),
         }
-        self.next = Some((volume, chunk));
+        self.next = Some((volume, ChunkIndex(end.0 - 1)));
     }
 }
 

@@ -266,12 +266,15 @@ impl Chunks for ChunkService {
         &self,
         request: Request<v1::ManifestRequest>,
     ) -> Result<Response<v1::ManifestReply>, Status> {
-        let v1::ManifestRequest { to, since, after, chunks_max } = request.into_inner();
+        let v1::ManifestRequest { to, since, after, chunks_max, skips_unchanged } =
+            request.into_inner();
         let call = self.admit(to)?;
         let max = page_size(chunks_max, MANIFEST_CHUNKS_MAX);
+        let (since, after) = (LogIndex(since), after.map(key_from_wire));
         let page = call
-            .read(move |reader| {
-                reader.stored().manifest(LogIndex(since), after.map(key_from_wire), max)
+            .read(move |reader| match skips_unchanged {
+                true => reader.stored().manifest_of_changes(since, after, max),
+                false => reader.stored().manifest(since, after, max),
             })
             .await?;
         Ok(Response::new(v1::ManifestReply {

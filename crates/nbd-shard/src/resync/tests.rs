@@ -228,8 +228,10 @@ fn entries_flushed_during_a_comparison_cause_another_pass() {
     assert_eq!(resync.step(SECOND, compared(&[3], true, None)), ResyncStep::Checkpoint);
     let next_step = resync.step(SECOND, ResyncStepResult::Checkpoint { applied: FLUSHED.next() });
     assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(100) });
-    let next_step = resync.step(SECOND, got_snapshot(120, 0));
-    assert_eq!(next_step, ResyncStep::Page { since: LogIndex(100), after: None });
+    let (snapshot, flattened, checkpointed) = (snapshot(120), Vec::new(), FLUSHED.next());
+    let got = ResyncStepResult::Snapshot { snapshot, bytes: 0, flattened, checkpointed };
+    let whole = ResyncStep::Page { since: LogIndex(100), after: None };
+    assert_eq!(resync.step(SECOND, got), whole, "the flush may have recreated any chunk");
 }
 
 #[test]
@@ -239,7 +241,7 @@ fn a_long_pass_is_followed_by_one_over_what_changed_meanwhile() {
     let next_step = resync.step(60 * SECOND, ResyncStepResult::Removed);
     assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(100) });
     let next_step = resync.step(60 * SECOND, got_snapshot(900, 0));
-    assert_eq!(next_step, ResyncStep::Page { since: LogIndex(100), after: None });
+    assert_eq!(next_step, ResyncStep::Changes { since: LogIndex(100), after: None });
     resync.step(61 * SECOND, page(&[], None));
     let next_step = resync.step(61 * SECOND, ResyncStepResult::Removed);
     assert_eq!(next_step, ResyncStep::Compare { after: None, upto: LogIndex(900) });
@@ -312,7 +314,7 @@ fn a_resync_finishes_while_clients_trim() {
         let result = match next_step {
             ResyncStep::Checkpoint => ResyncStepResult::Checkpoint { applied: LogIndex(40) },
             ResyncStep::Snapshot { .. } => got_snapshot(applied, 0),
-            ResyncStep::Page { .. } => page(&[], None),
+            ResyncStep::Page { .. } | ResyncStep::Changes { .. } => page(&[], None),
             ResyncStep::Remove(_) => {
                 mine.clone_from(&theirs);
                 ResyncStepResult::Removed
@@ -369,7 +371,7 @@ fn fetched_branches(last_flatten: u64) -> Vec<Vec<u64>> {
     };
     loop {
         got = match resync.step(SECOND, got) {
-            ResyncStep::Page { after, .. } => {
+            ResyncStep::Page { after, .. } | ResyncStep::Changes { after, .. } => {
                 let mut branches = vec![1, 3, 7, 8];
                 branches.retain(|branch| Some((VolumeId(*branch), ChunkIndex(0))) > after);
                 page_of(&branches, last_flatten)

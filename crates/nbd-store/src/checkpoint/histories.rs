@@ -12,6 +12,7 @@ use super::receive::{Former, ImageBuffer};
 use super::{CheckpointError, Checkpointer, ReceiveError, TransactionState};
 use crate::chunk::database::snapshots::{StoredHistory, VersionTable};
 use crate::chunk::database::{self, MetadataError};
+use crate::chunk::gaps::Gap;
 use crate::chunk::history::Version;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
 use crate::limits::{RECLAIM_VERSIONS_MAX, VERSIONS_PER_CHANGE};
@@ -159,28 +160,29 @@ impl Checkpointer {
     pub(super) fn remove_some_histories(
         &mut self,
         shard: ShardId,
-        (after, through): (Option<ChunkKey>, Option<ChunkKey>),
-        is_absent: impl Fn(ChunkKey) -> bool,
+        gaps: &[Gap],
     ) -> Result<(u64, bool), CheckpointError> {
         let max = self.changes_max()?.min(RECLAIM_VERSIONS_MAX);
         let (mut keys, mut changes, mut more) = (Vec::new(), 0, false);
         let reader = self.base.database().read_histories(shard)?;
-        for history in reader.shard_histories(shard, after) {
-            let StoredHistory { key, versions, .. } = history?;
-            if through.is_some_and(|through| key > through) {
-                break;
-            }
-            if is_absent(key) {
+        'gaps: for gap in gaps {
+            for history in reader.shard_histories(shard, gap.after) {
+                let StoredHistory { key, versions, .. } = history?;
+                if gap.ends_before(key) {
+                    break;
+                }
                 changes += 1 + versions.len().div_ceil(VERSIONS_PER_CHANGE);
                 more = changes > max && !keys.is_empty();
                 if more {
-                    break;
+                    break 'gaps;
                 }
                 keys.push(key);
             }
         }
         drop(reader);
-        self.remove_histories(&keys)?;
+        if !keys.is_empty() {
+            self.remove_histories(&keys)?;
+        }
         Ok((keys.len() as u64, more))
     }
 

@@ -19,6 +19,7 @@ use super::reset::empty_metadata;
 use super::{CheckpointError, Checkpointer, FormError, data_error};
 use crate::chunk::Base;
 use crate::chunk::database::{self, MetadataError};
+use crate::chunk::gaps::Gap;
 use crate::chunk::record::ShardRecord;
 use crate::members::Members;
 use crate::overlay::Overlay;
@@ -126,7 +127,7 @@ impl Checkpointer {
             self.segments.forget_shard(shard);
         }
         let first = self.base.database().read_histories(shard)?.next_in_shard(shard, None)?;
-        if first.is_some() && self.remove_some_histories(shard, (None, None), |_| true)?.1 {
+        if first.is_some() && self.remove_some_histories(shard, &[Gap::ALL])?.1 {
             return Ok(());
         }
         self.give_up_claim(shard)?;

@@ -31,6 +31,7 @@ use super::ended::EndChanges;
 use super::{CheckpointError, Checkpointer, FormError, ReceiveError, TransactionState, data_error};
 use crate::chunk::Target;
 use crate::chunk::database::{self, ChunkTable, MetadataError, snapshots};
+use crate::chunk::gaps::Gap;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::chunk::record::ShardRecord;
 use crate::limits::{CHANGES_PER_TRANSACTION_MAX, CHECKPOINT_BATCH_BYTES};
@@ -279,16 +280,9 @@ impl Checkpointer {
     ) -> Result<(u64, bool), ReceiveError> {
         self.reject_stale_source(shard, source.upto.index)?;
         self.receiving.entry(shard).or_default();
-        let mut present = present.to_vec();
-        present.sort_unstable_by_key(|run| (run.volume, run.start));
-        let is_absent = |(volume, chunk): ChunkKey| {
-            let at = present.partition_point(|run| (run.volume, run.start) <= (volume, chunk));
-            let run = at.checked_sub(1).map(|at| present[at]);
-            run.is_none_or(|run| run.volume != volume || run.end <= chunk)
-        };
-        let (removed, more) = self.attempt_from(shard, source, |this| {
-            this.remove_some(shard, (after, next), is_absent)
-        })?;
+        let gaps = Gap { after, through: next }.without(present);
+        let (removed, more) =
+            self.attempt_from(shard, source, |this| this.remove_some(shard, &gaps))?;
         if !more && let Some(receiving) = self.receiving.get_mut(&shard) {
             receiving.checked(after, next);
         }
@@ -329,35 +323,29 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Removes as many absent chunks as fit in one transaction. Returns their number, and whether
-    /// the limit was reached.
+    /// Removes as many chunks in the `gaps` as fit in one transaction. Returns their number, and
+    /// whether the limit was reached. Without any, nothing is committed.
     pub(super) fn remove_some(
         &mut self,
         shard: ShardId,
-        keys: (Option<ChunkKey>, Option<ChunkKey>),
-        is_absent: impl Fn(ChunkKey) -> bool,
+        gaps: &[Gap],
     ) -> Result<(u64, bool), CheckpointError> {
         if self.base.has_versions(shard) {
-            return self.remove_some_histories(shard, keys, is_absent);
+            return self.remove_some_histories(shard, gaps);
         }
         let max = self.changes_max()?;
         let txn = self.base.database().write()?;
         let mut changed = Vec::new();
         let mut table = database::chunk_table(&txn)?;
-        database::remove_absent(
-            &mut table,
-            self.base.ids_of(shard),
-            keys,
-            max,
-            is_absent,
-            |key, stored| {
-                self.slots.retire(stored.slot);
-                changed.push((key, None));
-            },
-        )?;
+        database::remove_absent(&mut table, &self.base.ids_of(shard), gaps, max, |key, stored| {
+            self.slots.retire(stored.slot);
+            changed.push((key, None));
+        })?;
         self.close(table);
         let removed = changed.len();
-        self.commit_chunks(txn, changed)?;
+        if removed > 0 {
+            self.commit_chunks(txn, changed)?;
+        }
         Ok((removed as u64, removed == max))
     }
 

@@ -7,6 +7,7 @@ use nbd_model::{Formation, LogIndex, ReplicaId, ShardId};
 
 use super::{CheckpointError, Checkpointer, FormError};
 use crate::chunk::database::DatabaseContents;
+use crate::chunk::gaps::Gap;
 use crate::chunk::record::ShardRecord;
 use crate::members::Members;
 use crate::recovery::{RaftRecovered, RecoveredShard};
@@ -65,7 +66,7 @@ impl Checkpointer {
         } else if applied != LogIndex::ZERO {
             return Err(FormError::AlreadyFormed);
         }
-        let (_, more) = self.attempt(|this| this.remove_some(shard, (None, None), |_| true))?;
+        let (_, more) = self.attempt(|this| this.remove_some(shard, &[Gap::ALL]))?;
         Ok((!more).then(|| self.without_entries(target)))
     }
 

@@ -44,6 +44,7 @@ use redb::{
 };
 
 use super::backend::Backend;
+use super::gaps::Gap;
 use super::meta::{CHUNK_META_BYTES, ChunkKey, ChunkMeta, Slot};
 use super::owners::Owners;
 use super::record::{SEAL_BYTES, ShardRecord, decode_volume, encode_volume, seal, unseal};
@@ -555,21 +556,18 @@ pub(crate) fn remove_chunks(
     Ok(last.filter(|_| count == max).map(ChunkIndex::next))
 }
 
-/// Removes up to `max` chunks of `ids` in `(after, through]` that `is_absent` selects, and calls
-/// `removed` for each. Reads no row after the last of them.
+/// Removes up to `max` chunks of `ids` in the `gaps`, and calls `removed` for each.
 pub(crate) fn remove_absent(
     table: &mut ChunkTable<'_>,
-    ids: Arc<IdRanges>,
-    (after, through): (Option<ChunkKey>, Option<ChunkKey>),
+    ids: &Arc<IdRanges>,
+    gaps: &[Gap],
     mut max: usize,
-    mut is_absent: impl FnMut(ChunkKey) -> bool,
     mut removed: impl FnMut(ChunkKey, ChunkMeta),
 ) -> Result<(), MetadataError> {
     let key = |(volume, chunk): (u64, u64)| (VolumeId(volume), ChunkIndex(chunk));
     let ChunkTable { rows, counts } = table;
-    for bounds in shard_keys(ids, after, through) {
-        let absent = rows.extract_from_if::<(u64, u64), _>(bounds, |at, _| is_absent(key(at)))?;
-        for row in absent.take(max) {
+    for bounds in gaps.iter().flat_map(|gap| shard_keys(Arc::clone(ids), gap.after, gap.through)) {
+        for row in rows.extract_from_if::<(u64, u64), _>(bounds, |_, _| true)?.take(max) {
             let (at, value) = row?;
             max -= 1;
             let key = key(at.value());
@@ -774,16 +772,9 @@ mod tests {
         assert_eq!(removed, 10);
         put_chunk(&mut table, (a, ChunkIndex(3)), Some(&chunk_in_slot(1))).unwrap();
         put_chunk(&mut table, (b, ChunkIndex(3)), Some(&chunk_in_slot(2))).unwrap();
-        let only_a = |(volume, _): ChunkKey| volume == a;
-        remove_absent(
-            &mut table,
-            IdRanges::created_by(SHARD).into(),
-            (None, None),
-            usize::MAX,
-            only_a,
-            |_, _| (),
-        )
-        .unwrap();
+        let only_a = Gap { after: None, through: Some((a, ChunkIndex(u64::MAX))) };
+        let ids = IdRanges::created_by(SHARD).into();
+        remove_absent(&mut table, &ids, &[only_a], usize::MAX, |_, _| ()).unwrap();
         assert_eq!(table.close(), [(a, 0), (b, 1)].into());
     }
 
@@ -797,13 +788,11 @@ mod tests {
             put_chunk(&mut table, (volume, ChunkIndex(chunk)), Some(&chunk_in_slot(chunk)))
                 .unwrap();
         }
-        let (ids, mut read) = (IdRanges::created_by(SHARD).into(), 0);
-        let is_absent = |_| {
-            read += 1;
-            true
-        };
-        remove_absent(&mut table, ids, (None, None), 10, is_absent, |_, _| ()).unwrap();
-        assert_eq!((read, table.close()), (10, [(volume, 90)].into()));
+        // Each row that is read in a gap leaves the table.
+        let ids = IdRanges::created_by(SHARD).into();
+        remove_absent(&mut table, &ids, &[Gap::ALL], 10, |_, _| ()).unwrap();
+        let first = table.first_within(volume, &(ChunkIndex(0)..ChunkIndex(100))).unwrap();
+        assert_eq!((first, table.close()), (Some(ChunkIndex(10)), [(volume, 90)].into()));
     }
 
     #[test]

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use nbd_model::{ChunkIndex, IdRanges, LogIndex, VolumeId};
 use parking_lot::Mutex;
@@ -27,6 +28,8 @@ const NOWHERE: Range<u64> = u64::MAX..u64::MAX;
 pub(crate) struct ChangeMap {
     /// The map has only the changes after this entry.
     floor: LogIndex,
+    /// The map has all changes through this entry.
+    through: AtomicU64,
     /// Long work holds only the lock of a branch, so this lock may be taken under the shard's.
     branches: Mutex<BTreeMap<VolumeId, Arc<Mutex<Branch>>>>,
 }
@@ -35,30 +38,33 @@ pub(crate) struct ChangeMap {
 struct Branch {
     /// For runs of whole regions, an entry that is at least as new as their last change.
     newest: RangeMap<u64, LogIndex>,
+    /// The last entry that has changed rows but no bytes: a step of a flatten, or the end.
+    rewritten: LogIndex,
     has_ended: bool,
 }
 
-/// Finds the regions in which two snapshots may differ, in ascending order.
+/// Finds the regions in which two states may differ, in ascending order.
 pub(crate) struct ChangedRegions {
-    /// Both snapshots descend from the same content at this entry.
+    /// Both states descend from the same content at this entry.
     since: LogIndex,
-    /// The branches between the snapshots, each with the last run that was found in it. They stay
-    /// here even if the map forgets them.
+    /// The branches between the states, each with the last run that was found in it. They stay here
+    /// even if the map forgets them.
     runs: Vec<(Arc<Mutex<Branch>>, Range<u64>)>,
 }
 
 impl ChangeMap {
     /// Begins after the entry `floor`.
     pub(crate) fn new(floor: LogIndex) -> Self {
-        Self { floor, branches: Mutex::default() }
+        Self { floor, through: AtomicU64::new(floor.0), branches: Mutex::default() }
     }
 
     /// Adds the changes of a checkpoint. Call this before readers lose sight of `frozen`.
-    pub(crate) fn record(&self, frozen: &Overlay) {
+    pub(crate) fn record(&self, frozen: &Overlay, applied: LogIndex) {
         for (id, layer) in frozen.volumes() {
             let branch = Arc::clone(self.branches.lock().entry(id).or_default());
             branch.lock().record(layer);
         }
+        self.through.store(applied.0, Ordering::Release);
     }
 
     /// Forgets the ended branches without snapshots, and those that a split has taken from `own`.
@@ -85,6 +91,22 @@ impl ChangeMap {
         let runs = targets.filter_map(|it| Some((Arc::clone(branches.get(&it.branch)?), 0..0)));
         (since > self.floor).then(|| ChangedRegions { since, runs: runs.collect() })
     }
+
+    /// Where the entries after `since` and through `applied` have changed the rows of `branch`.
+    /// Returns `None` if that may be anywhere. A forgotten branch seems unchanged, so the caller
+    /// must check afterwards that it is still needed.
+    pub(crate) fn rows_of(
+        &self,
+        branch: VolumeId,
+        (since, applied): (LogIndex, LogIndex),
+    ) -> Option<ChangedRegions> {
+        if since < self.floor || self.through.load(Ordering::Acquire) < applied.0 {
+            return None;
+        }
+        let found = self.branches.lock().get(&branch).cloned();
+        let is_known = found.as_ref().is_none_or(|it| it.lock().rewritten <= since);
+        is_known.then(|| ChangedRegions { since, runs: Vec::from_iter(found.map(|it| (it, 0..0))) })
+    }
 }
 
 impl Branch {
@@ -92,9 +114,11 @@ impl Branch {
     fn record(&mut self, layer: &VolumeOverlay) {
         if layer.is_retired() {
             // No snapshot follows the end of a branch.
-            self.has_ended = true;
+            let ends = layer.cleared().map(|(_, it)| it.last_index);
+            (self.rewritten, self.has_ended) = (ends.fold(self.rewritten, Ord::max), true);
             return;
         }
+        self.rewritten = layer.copies().iter().map(|it| it.index).fold(self.rewritten, Ord::max);
         let written = || layer.chunks().map(|(at, it)| (at..at.next(), it.last_index()));
         let cleared = || layer.cleared().map(|(start, it)| (start..it.end, it.last_index));
         let changes = || written().chain(cleared());
@@ -110,7 +134,7 @@ impl Branch {
 }
 
 impl ChangedRegions {
-    /// The first chunk from `from` on that a flushed entry between the snapshots may have changed.
+    /// The first chunk from `from` on that a flushed entry between the states may have changed.
     pub(crate) fn next_from(&mut self, from: ChunkIndex) -> ChunkIndex {
         for (branch, run) in self.runs.iter_mut().filter(|(_, run)| run.end <= from.0) {
             let newest = &branch.lock().newest;

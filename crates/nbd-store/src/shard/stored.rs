@@ -3,7 +3,7 @@
 //! - [`space`]: the space that volumes occupy, and that mutations need.
 //! - [`snapshot_space`]: the space of snapshots, by volume.
 //! - [`source`], [`histories`]: data for the resync, scrub and repair of replicas.
-//! - [`pass_size`]: how much a pass of a resync must copy.
+//! - [`pass_size`]: how much a pass of a resync must copy. [`unchanged`]: what it can skip.
 //! - [`changes`]: the ranges in which two snapshots differ.
 //! - [`digests`]: hashes by which replicas compare their chunks.
 //! - [`missing_holes`]: compares the hole rows, which digests omit.
@@ -21,6 +21,7 @@ pub(crate) mod pass_size;
 pub(crate) mod snapshot_space;
 mod source;
 mod space;
+mod unchanged;
 
 use std::sync::Arc;
 

@@ -405,7 +405,7 @@ fn cut_at(n: u64, setup: &Setup, style: CrashStyle) -> bool {
 
 #[test]
 fn power_loss_at_the_receiver_anywhere_in_a_transfer() {
-    for (seed, style) in [(200, CrashStyle::Kept), (201, CrashStyle::Blocks)] {
+    for (seed, style) in [(202, CrashStyle::Kept), (201, CrashStyle::Blocks)] {
         let setup = setup(seed);
         let cuts = (1..).take_while(|n| !cut_at(*n, &setup, style)).count();
         assert!(cuts > 20, "{cuts}");

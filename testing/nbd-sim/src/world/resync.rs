@@ -67,6 +67,10 @@ pub(super) enum SourceRequest {
         copied: EntryId,
         since: LogIndex,
     },
+    Changes {
+        since: LogIndex,
+        after: Option<ChunkKey>,
+    },
     Manifest {
         since: LogIndex,
         after: Option<ChunkKey>,
@@ -233,6 +237,10 @@ impl World {
             ResyncStep::Page { since, after } => {
                 self.request_from_source(n, shard, SourceRequest::Manifest { since, after });
             }
+            ResyncStep::Changes { since, after } => {
+                self.count("pages of later passes");
+                self.request_from_source(n, shard, SourceRequest::Changes { since, after });
+            }
             ResyncStep::Fetch { chunks, .. } => {
                 let is_missing = |stamp: &nbd_store::ChunkVersion| {
                     !reader
@@ -385,6 +393,11 @@ impl World {
                 .manifest(*since, *after, self.profile.page_chunks)
                 .ok()
                 .map(SourceReply::Page),
+            SourceRequest::Changes { since, after } => reader
+                .stored()
+                .manifest_of_changes(*since, *after, self.profile.page_chunks)
+                .ok()
+                .map(SourceReply::Page),
             SourceRequest::Chunks(chunks) => {
                 let read = |key: &ChunkKey| self.read_repaired(source, &reader, *key);
                 let mut histories: Vec<_> = chunks.iter().map(read).collect::<Option<_>>()?;
@@ -530,7 +543,7 @@ impl World {
                     checkpointed: reader.stored().checkpointed()?,
                 }))
             }
-            (ResyncStep::Page { .. }, SourceReply::Page(page)) => {
+            (ResyncStep::Page { .. } | ResyncStep::Changes { .. }, SourceReply::Page(page)) => {
                 let ManifestPage { chunks, present, next, last_flatten, .. } = page;
                 Ok(Some(ResyncStepResult::Page { chunks, present, next, last_flatten }))
             }

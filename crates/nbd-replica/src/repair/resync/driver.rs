@@ -358,9 +358,10 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 let snapshot = Box::new(snapshot);
                 Ok(ResyncStepResult::Snapshot { snapshot, bytes, flattened, checkpointed })
             }
-            ResyncStep::Page { since, after } => {
+            ResyncStep::Page { since, after } | ResyncStep::Changes { since, after } => {
+                let skips_unchanged = matches!(next_step, ResyncStep::Changes { .. });
                 let ManifestPage { chunks, present, next, last_flatten, content_index, .. } =
-                    source.manifest(since, after).await?;
+                    source.manifest(since, after, skips_unchanged).await?;
                 self.source_applied.store(content_index.0, Ordering::Relaxed);
                 Ok(ResyncStepResult::Page { chunks, present, next, last_flatten })
             }

@@ -161,12 +161,14 @@ impl ChunkSource {
         &self,
         since: LogIndex,
         after: Option<ChunkKey>,
+        skips_unchanged: bool,
     ) -> Result<ManifestPage, SourceError> {
         let request = v1::ManifestRequest {
             to: self.address(),
             since: since.0,
             after: after.map(key_to_wire),
             chunks_max: u32::try_from(MANIFEST_CHUNKS_MAX).unwrap_or(u32::MAX),
+            skips_unchanged,
         };
         let request = with_timeout(CALL_DEADLINE, request);
         let reply = self.client.clone().manifest(request).await?.into_inner();
@@ -185,7 +187,7 @@ impl ChunkSource {
     /// The source's [`nbd_store::ShardReader::last_flatten`]. Each page of the manifest has it.
     pub(crate) async fn last_flatten(&self) -> Result<LogIndex, SourceError> {
         let (to, since) = (self.address(), u64::MAX);
-        let request = v1::ManifestRequest { to, since, after: None, chunks_max: 1 };
+        let request = v1::ManifestRequest { to, since, chunks_max: 1, ..Default::default() };
         let reply = self.client.clone().manifest(with_timeout(CALL_DEADLINE, request)).await?;
         Ok(LogIndex(reply.into_inner().last_flatten))
     }

@@ -17,7 +17,7 @@ pub(super) async fn missing(
     let (mut missing, mut after) = (Vec::new(), None);
     let mut has_more = reader.has_parents();
     while has_more && missing.len() < DIFFERING_MAX {
-        let page = source.manifest(ManifestPage::ONLY_HOLES, after).await?;
+        let page = source.manifest(ManifestPage::ONLY_HOLES, after, false).await?;
         let rows = page.chunks.iter().map(|it| ((it.volume, it.chunk), it.last_index));
         let (local, rows) = (reader.clone(), Vec::from_iter(rows));
         missing.extend(run_blocking(move || local.stored().missing_holes(&rows)).await?);

@@ -11,12 +11,13 @@ use nbd_model::{ChunkIndex, FormatLevel, LogIndex, VolumeId};
 
 use super::StoredShard;
 use super::source::{AsOf, ChunkView, image_of};
+use super::unchanged::Unchanged;
 use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
 use crate::chunk::database::snapshots::{FIRST_CHUNK, HistoryReader, StoredHistory};
 use crate::chunk::history::Version;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
-use crate::limits::PAGE_CHUNKS_MAX;
+use crate::limits::{PAGE_CHUNKS_MAX, SEEK_COST};
 use crate::shard::pins::Pin;
 use crate::shard::plan::{BlockSource, ReadError, ReadPlan};
 use crate::transfer::{ChunkHistory, ChunkImage, ManifestPage, PreservedImage};
@@ -162,20 +163,30 @@ impl StoredShard<'_> {
         }
     }
 
-    /// The chunks of a page of [`Self::manifest`].
+    /// The chunks of a page of [`Self::manifest`] or [`Self::manifest_of_changes`].
     pub(super) fn list_chunks(
         &self,
         since: LogIndex,
         after: Option<ChunkKey>,
         max: usize,
+        skips_unchanged: bool,
     ) -> Result<ManifestPage, MetadataError> {
         let reader = self.shard.base.database().read_histories(self.shard.id)?;
         let (mut page, mut seen) = (ManifestPage::empty(reader.applied), 0);
-        for history in reader.shard_histories(self.shard.id, after) {
+        let mut unchanged =
+            skips_unchanged.then(|| Unchanged::new(self.shard, since, page.applied));
+        let mut histories = reader.shard_histories(self.shard.id, after);
+        while let Some(history) = histories.next() {
             if seen >= PAGE_CHUNKS_MAX || page.chunks.len() >= max.max(1) {
                 return Ok(page);
             }
             let StoredHistory { key, current, mut versions } = history?;
+            if let Some(end) = unchanged.as_mut().and_then(|it| it.end_from(key)) {
+                page.add_present(key, end);
+                seen += to_usize(SEEK_COST);
+                histories = reader.shard_histories(self.shard.id, page.next);
+                continue;
+            }
             (page.next, seen) = (Some(key), seen + 1 + versions.len());
             self.retain_needed(key.0, &mut versions);
             let Some(stamp) = stamp_of(current, versions.last()) else { continue };

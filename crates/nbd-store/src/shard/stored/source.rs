@@ -107,10 +107,14 @@ impl StoredShard<'_> {
         after: Option<ChunkKey>,
         max: usize,
     ) -> Result<ManifestPage, ReadError> {
-        let page = self.list_chunks(since, after, max)?;
+        Ok(self.with_indexes(self.list_chunks(since, after, max, false)?))
+    }
+
+    /// Adds how far this replica is after it has read the page.
+    pub(super) fn with_indexes(&self, page: ManifestPage) -> ManifestPage {
         let (last_flatten, content_index) =
             (self.reader.last_flatten(), self.reader.content_index());
-        Ok(ManifestPage { last_flatten, content_index, ..page })
+        ManifestPage { last_flatten, content_index, ..page }
     }
 
     /// Reads and verifies a chunk, or returns `None` if it is unallocated. The chunk may be newer

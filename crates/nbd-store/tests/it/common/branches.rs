@@ -410,17 +410,23 @@ pub(crate) fn run_workload(new: fn(u64) -> Store, seed: u64) -> Result<(), Strin
 }
 
 /// Copies the chunks of `source` as a resync does. `advance` runs before each request.
-pub(crate) fn resync(
+pub(crate) fn resync(source: &mut Store, receiver: &mut Store, advance: impl FnMut(&mut Store)) {
+    resync_in_passes(source, receiver, 1, advance);
+}
+
+fn resync_in_passes(
     source: &mut Store,
     receiver: &mut Store,
+    passes_min: u64,
     mut advance: impl FnMut(&mut Store),
 ) {
-    let mut since = receiver.node.checkpointer.run().unwrap().applied[&SHARD];
+    let (mut since, mut passes) = (receiver.node.checkpointer.run().unwrap().applied[&SHARD], 0);
     let snapshot = loop {
         let snapshot = source.node.reader.stored().snapshot().unwrap();
-        copy_pass(source, receiver, since..snapshot.applied, &mut advance);
+        copy_pass(source, receiver, since..snapshot.applied, passes > 0, &mut advance);
+        passes += 1;
         // Only a flatten that the snapshot does not cover can make the pass miss content.
-        if source.node.reader.last_flatten() <= snapshot.applied {
+        if passes >= passes_min && source.node.reader.last_flatten() <= snapshot.applied {
             break snapshot;
         }
         since = snapshot.applied;
@@ -434,11 +440,16 @@ fn copy_pass(
     source: &mut Store,
     receiver: &mut Store,
     Range { start: since, end: upto }: Range<LogIndex>,
+    is_later: bool,
     advance: &mut impl FnMut(&mut Store),
 ) {
     let mut after = None;
     loop {
-        let page = source.node.reader.stored().manifest(since, after, 4).unwrap();
+        let stored = source.node.reader.stored();
+        let page = match is_later {
+            true => stored.manifest_of_changes(since, after, 4).unwrap(),
+            false => stored.manifest(since, after, 4).unwrap(),
+        };
         for &ChunkVersion { volume, chunk, last_index, .. } in &page.chunks {
             advance(source);
             if !receiver.node.reader.stored().has_chunk(volume, chunk, last_index).unwrap() {
@@ -483,6 +494,17 @@ pub(crate) fn resync_under_load(new: fn(u64) -> Store, seed: u64) -> Result<(), 
     resync(&mut source, &mut receiver, |source| {
         source.run(&Vec::from_iter(load.by_ref().take(3 + seed as usize % 9)));
         source.run(&[Step::Reclaim]);
+    });
+    catch_up(source, receiver, seed)
+}
+
+/// Like [`resync_under_load`], with so little load that later passes find unchanged regions.
+pub(crate) fn resync_of_several_passes(new: fn(u64) -> Store, seed: u64) -> Result<(), String> {
+    let (mut source, mut receiver) = (new(seed), new(seed + 1));
+    source.run(&workload(seed, 25));
+    let mut load = workload(seed + 1000, 60).into_iter();
+    resync_in_passes(&mut source, &mut receiver, 2 + seed % 4, |source| {
+        source.run(&Vec::from_iter(load.next()));
     });
     catch_up(source, receiver, seed)
 }

@@ -8,7 +8,8 @@ use nbd_store::{ChunkHistory, ReadError, WantedBlock};
 
 use super::scrub;
 use crate::common::branches::{
-    SIZE, Step, Store, block, catch_up, resync, resync_under_load, trim, whole,
+    SIZE, Step, Store, block, catch_up, resync, resync_of_several_passes, resync_under_load, trim,
+    whole,
 };
 use crate::common::{BLOCK, CHUNK, SHARD};
 
@@ -19,6 +20,14 @@ fn a_resync_transfers_branches_while_the_source_works() {
     let seeds = std::env::var("CINDERBLOCK_RESYNC_SEEDS").map_or(12, |it| it.parse().unwrap());
     for seed in 0..seeds {
         assert_eq!(resync_under_load(Store::new, seed), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn later_passes_miss_no_change_of_a_branch() {
+    let seeds = std::env::var("CINDERBLOCK_RESYNC_SEEDS").map_or(20, |it| it.parse().unwrap());
+    for (seed, new) in (0..seeds).zip([Store::new, Store::stepping].into_iter().cycle()) {
+        assert_eq!(resync_of_several_passes(new, seed), Ok(()), "seed {seed}");
     }
 }
 
