@@ -28,6 +28,7 @@ mod flattens;
 mod freeing;
 mod passes;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use nbd_model::{EntryId, LogIndex, VolumeId};
@@ -54,7 +55,21 @@ const DIFFERING_MAX: usize = 65_536;
 const FETCH_CHUNKS_MAX: usize = 1024;
 
 /// Consecutive failures after which the resync restarts, because the snapshot may be outdated.
+/// After long work, it takes more; see [`patience`].
 const FAILURES_MAX: u32 = 4;
+
+/// Work that has taken less time is simply repeated after a failure.
+const WORK_SHORT: Duration = Duration::from_secs(60);
+
+/// The longest time for which a failed step is repeated. A machine restarts within it.
+const PATIENCE_MAX: Duration = Duration::from_secs(300);
+
+/// How long to repeat a failed step, before work of this duration starts again. On a link that
+/// fails briefly each hour, the walk over a large shard would otherwise never end.
+#[must_use]
+pub fn patience(worked: Duration) -> Duration {
+    (worked.saturating_sub(WORK_SHORT) / 8).min(PATIENCE_MAX)
+}
 
 /// The initial backoff after a failure. Each further failure doubles it.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -225,6 +240,8 @@ pub struct Resync {
     copied: Option<(LogIndex, LogIndex)>,
     round: u32,
     failures: u32,
+    /// The times of the first and the last step that have succeeded since the last restart.
+    worked: Option<Range<Duration>>,
     space: SpaceAttempts,
 }
 
@@ -288,6 +305,7 @@ impl Resync {
             copied: None,
             round: 0,
             failures: 0,
+            worked: None,
             space: SpaceAttempts::default(),
         }
     }
@@ -323,10 +341,13 @@ impl Resync {
         {
             gone.clear();
         }
+        if !matches!(result, ResyncStepResult::Failed | ResyncStepResult::Paused) {
+            self.worked.get_or_insert(now..now).end = now;
+        }
         match result {
-            ResyncStepResult::Failed => return self.failed(),
+            ResyncStepResult::Failed => return self.failed(now),
             ResyncStepResult::NoSpace if is_planted(Fault::ResyncFreesLast) => {
-                return self.failed();
+                return self.failed(now);
             }
             ResyncStepResult::Paused if matches!(self.state, Phase::Freeing(_)) => {}
             ResyncStepResult::Paused => return self.next_step(),
@@ -519,9 +540,14 @@ impl Resync {
         })
     }
 
-    fn failed(&mut self) -> ResyncStep {
+    fn failed(&mut self, now: Duration) -> ResyncStep {
         self.failures += 1;
-        if self.failures.is_multiple_of(FAILURES_MAX) {
+        let is_patient = |it: &Range<Duration>| {
+            now.saturating_sub(it.end) < patience(it.end.saturating_sub(it.start))
+        };
+        if self.failures.is_multiple_of(FAILURES_MAX)
+            && !self.worked.as_ref().is_some_and(is_patient)
+        {
             // Repeat the checkpoint too, because the replica may have applied entries meanwhile.
             let failures = self.failures;
             *self = Self { failures, ..Self::new(self.passes.bytes_max()) };

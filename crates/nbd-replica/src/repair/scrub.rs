@@ -10,6 +10,7 @@
 
 pub(crate) mod holes;
 pub(crate) mod pace;
+mod retry;
 pub(crate) mod snapshots;
 
 use std::collections::BTreeSet;
@@ -26,11 +27,13 @@ use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
 use nbd_shard::resync::{digest_range_from, unequal_ranges};
 use nbd_store::{ChunkImage, ChunkKey, ReadError, ReceiveError, ScrubFile, ShardReader};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tracing::{debug, error, info, warn};
 
 use self::pace::{Pace, ScrubRate};
+use self::retry::repeat;
 use self::snapshots::Verdict;
 use crate::registry::Replicas;
 use crate::repair::blocks::{Repairer, wait_until_applied};
@@ -100,17 +103,18 @@ impl Comparer {
         source: &ChunkSource,
     ) -> Result<Differences, CompareError> {
         let (mut differing, mut after) = (Differences::default(), None);
-        let local = reader.clone();
+        let (local, began) = (reader.clone(), Instant::now());
         let upto = run_blocking(move || local.stored().checkpointed()).await?;
         loop {
-            let theirs = source.digests(after).await?;
+            let theirs = repeat(began, || source.digests(after)).await?;
             let local = reader.clone();
             let mine =
                 run_blocking(move || local.stored().digests(after, DIGEST_RANGES_MAX)).await?;
             let (ranges, next) = unequal_ranges(&theirs, &mine);
             for (volume, first) in ranges {
                 let range = digest_range_from(first);
-                let (theirs, snapshots) = source.chunk_digests(volume, range.clone(), upto).await?;
+                let ask = || source.chunk_digests(volume, range.clone(), upto);
+                let (theirs, snapshots) = repeat(began, ask).await?;
                 let wrong = snapshot_mismatches(reader, volume, range.clone(), &snapshots).await?;
                 differing.snapshots.extend(wrong.unwrap_or_default());
                 let local = reader.clone();
@@ -122,7 +126,7 @@ impl Comparer {
             if next.is_none()
                 || differing.current.len() + differing.snapshots.len() >= DIFFERING_MAX
             {
-                differing.holes = holes::missing(reader, source).await?;
+                differing.holes = holes::missing(reader, source, began).await?;
                 return Ok(differing);
             }
             after = next;

@@ -494,3 +494,19 @@ fn parents_are_not_the_obstacle_if_no_removal_has_space() {
     resync.step(SECOND, stored(&[]));
     assert_eq!(resync.obstacle(), None);
 }
+
+// Bug: an outage of one second made a resync of days list and compare all chunks again.
+#[test]
+fn a_long_resync_keeps_its_place_through_a_short_outage() {
+    let (mut resync, day) = (after_snapshot(), 86_400 * SECOND);
+    let fetch = resync.step(day, page(&[1, 5], Some(9)));
+    let mut after_failure = |now| {
+        resync.step(now, ResyncStepResult::Failed);
+        resync.step(now, ResyncStepResult::Paused)
+    };
+    for seconds in 0..60 {
+        assert_eq!(after_failure(day + seconds * SECOND), fetch);
+    }
+    let late = Vec::from_iter((0..FAILURES_MAX).map(|_| after_failure(day + PATIENCE_MAX)));
+    assert_eq!(late.last(), Some(&ResyncStep::Checkpoint), "the snapshot may be outdated");
+}

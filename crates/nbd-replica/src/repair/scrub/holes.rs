@@ -4,7 +4,9 @@
 
 use nbd_service::workers::run_blocking;
 use nbd_store::{ChunkKey, ManifestPage, ShardReader};
+use tokio::time::Instant;
 
+use super::retry::repeat;
 use super::snapshots::Verdict;
 use super::{CompareError, DIFFERING_MAX, covered_by_both};
 use crate::repair::resync::source::ChunkSource;
@@ -13,11 +15,13 @@ use crate::repair::resync::source::ChunkSource;
 pub(super) async fn missing(
     reader: &ShardReader,
     source: &ChunkSource,
+    began: Instant,
 ) -> Result<Vec<ChunkKey>, CompareError> {
     let (mut missing, mut after) = (Vec::new(), None);
     let mut has_more = reader.has_parents();
     while has_more && missing.len() < DIFFERING_MAX {
-        let page = source.manifest(ManifestPage::ONLY_HOLES, after, false).await?;
+        let page =
+            repeat(began, || source.manifest(ManifestPage::ONLY_HOLES, after, false)).await?;
         let rows = page.chunks.iter().map(|it| ((it.volume, it.chunk), it.last_index));
         let (local, rows) = (reader.clone(), Vec::from_iter(rows));
         missing.extend(run_blocking(move || local.stored().missing_holes(&rows)).await?);
