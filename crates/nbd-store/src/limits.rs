@@ -77,8 +77,15 @@ pub const LOGS_PER_DISK: u64 = 8;
 pub const RETURNED_SLOTS_MAX: u64 = 4096;
 
 /// Maximum number of slot runs whose space is returned in one step. Each run takes up to 100
-/// microseconds, so a step takes at most about 25 ms.
+/// microseconds, so a step takes at most about 25 ms. See also [`SLOTS_PER_STEP_SCALE`].
 pub const RETURNED_RUNS_MAX: usize = 256;
+
+/// Each commit of the metadata database stores the state of its allocator, which has about 0.5 MiB
+/// for each TiB of data. Small steps in the background therefore grow with each this many slots.
+pub const SLOTS_PER_STEP_SCALE: u64 = 1 << 24;
+
+/// The most by which these steps grow. A resync then holds two batches of 32 MiB.
+pub const STEP_SCALE_MAX: u64 = 8;
 
 /// Maximum number of slots that one system call punches (16 MiB). The file system blocks uncached
 /// reads of the data file during the call.

@@ -26,14 +26,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nbd_log::io::Disk;
 use nbd_log::log::SegmentPool;
-use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
+use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES, to_usize};
 use nbd_planted::{Fault, is_planted};
 
 use crate::backlog::BacklogPool;
 use crate::chunk::slots::SlotMap;
 use crate::limits::{
     BACKLOG_FREE_PERCENT, GROWTH_SLOTS, HOLE_ROWS_PER_SLOT, LOGS_PER_DISK, META_BYTES_PER_CHUNK,
-    META_HEADROOM_BYTES, META_HEADROOM_BYTES_MIN, REPLICAS_PER_DISK, SLOTS_MAX, SPARE_SLOTS,
+    META_HEADROOM_BYTES, META_HEADROOM_BYTES_MIN, REPLICAS_PER_DISK, SLOTS_MAX,
+    SLOTS_PER_STEP_SCALE, SPARE_SLOTS, STEP_SCALE_MAX,
 };
 
 /// The kind of a mutation, which determines the space that it needs.
@@ -149,6 +150,7 @@ pub struct SpaceGauge {
     has_ended: AtomicBool,
     /// See [`Self::freeing_bytes`].
     freeing_slots: AtomicU64,
+    used_slots: AtomicU64,
 }
 
 impl fmt::Debug for SpaceGauge {
@@ -285,6 +287,7 @@ impl SpaceGauge {
             is_reclaimable: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
             freeing_slots: AtomicU64::new(0),
+            used_slots: AtomicU64::new(0),
         };
         gauge.refresh()?;
         Ok(gauge)
@@ -590,6 +593,12 @@ impl SpaceGauge {
         self.freeing_slots.load(Ordering::Relaxed) * CHUNK_BYTES
     }
 
+    /// The factor for the size of steps that each need a commit; see [`SLOTS_PER_STEP_SCALE`].
+    pub(crate) fn step_scale(&self) -> usize {
+        let scale = self.used_slots.load(Ordering::Relaxed) / SLOTS_PER_STEP_SCALE;
+        to_usize(scale.clamp(1, STEP_SCALE_MAX))
+    }
+
     /// Whether deleted snapshots or volumes may still occupy slots.
     pub(crate) fn is_reclaimable(&self) -> bool {
         self.is_reclaimable.load(Ordering::Relaxed)
@@ -618,6 +627,7 @@ impl SpaceGauge {
     /// Records the free slots of the data file, and how far it can grow.
     pub(crate) fn set_slots(&self, slots: &SlotMap) {
         self.slots_max.store(slots.len_max(), Ordering::Relaxed);
+        self.used_slots.store(slots.used(), Ordering::Relaxed);
         // In this order, no slot counts as both free and allocatable.
         self.allocatable_slots.fetch_min(slots.allocatable(), Ordering::Relaxed);
         self.free_slots.store(slots.free(), Ordering::Relaxed);

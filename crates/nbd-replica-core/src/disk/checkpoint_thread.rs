@@ -58,7 +58,7 @@ const NO_SPACE_WAIT: Duration = Duration::from_secs(1);
 /// takes seconds if any replica has a good copy.
 const RESTORE_MAX: Duration = Duration::from_secs(30);
 
-/// Capacity of the job queue. A job holds up to 8 MiB, and one long history of a chunk at most.
+/// Capacity of the job queue. A job holds one batch of a resync at most.
 /// Callers wait while the queue is full.
 const JOBS_MAX: usize = 8;
 

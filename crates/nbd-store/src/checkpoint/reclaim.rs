@@ -73,7 +73,8 @@ impl Checkpointer {
             // Sync first, so that the slots stay free if the sync fails on a full disk.
             self.sync_data()?;
         }
-        let chosen = self.slots.mark_unbacked(max, RETURNED_RUNS_MAX);
+        let runs_max = RETURNED_RUNS_MAX * self.gauge.space.step_scale();
+        let chosen = self.slots.mark_unbacked(max, runs_max);
         self.gauge.space.set_slots(&self.slots);
         let txn = self.base.database().write()?;
         self.write_allocation_tables(&txn)?;

@@ -315,6 +315,12 @@ impl ShardReader {
         chunks * CHUNK_BYTES + self.preserved_total()
     }
 
+    /// By how much a batch of a resync should grow, because commits cost more on a large node.
+    #[must_use]
+    pub fn step_scale(&self) -> usize {
+        self.shard.space.step_scale()
+    }
+
     /// Creates an empty backlog for the replica.
     #[must_use]
     pub fn new_backlog(&self) -> Backlog {

@@ -33,8 +33,8 @@ use super::progress::{ProgressMeter, ResyncProgress, ResyncTotals};
 use super::source::{ChunkPeers, ChunkSource, HistoryStream, SourceError};
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
 
-/// Size of a batch of chunks to store. Such a job takes about 10 ms, and may delay a checkpoint for
-/// that long. A history is never split, so the last one may exceed this size.
+/// Size of a batch of chunks to store, times [`ShardReader::step_scale`]. It takes about 10 ms, and
+/// may delay a checkpoint for that long. A history is never split, so the last one may exceed it.
 const STORE_BYTES: usize = 4 << 20;
 
 /// Number of versions at which a batch ends. Allocated zeroes have no data, but each needs a row.
@@ -522,7 +522,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         wanted: &mut HashSet<ChunkKey>,
     ) -> Result<Vec<ChunkHistory>, SourceError> {
         let (mut batch, mut bytes, mut versions) = (Vec::new(), 0, 0);
-        while bytes < STORE_BYTES as u64
+        while bytes < (STORE_BYTES * self.reader.step_scale()) as u64
             && versions < self.store_versions.load(Ordering::Relaxed)
             && let Some(histories) = fetching.next().await?
         {
