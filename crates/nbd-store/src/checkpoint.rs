@@ -192,8 +192,11 @@ pub struct Checkpointer {
     preserved_counts: VersionCounts,
     /// Each shard's referenced indexes as of the last step 3.
     references: BTreeMap<ShardId, KnownReferences>,
-    /// The branches whose reclaim is not finished, as of the last durable transaction.
+    /// The branches whose reclaim is not finished, as of the last durable transaction. Their scans
+    /// may be further here.
     reclaims: BTreeMap<VolumeId, ReclaimProgress>,
+    /// The next step of reclaim begins at this branch.
+    next_reclaim: VolumeId,
     /// The ended branches that may still have current versions, likewise; see `ended.rs`.
     ended: BTreeMap<VolumeId, BranchEnd>,
     /// See [`Checkpointer::set_step_rows`].
@@ -326,6 +329,7 @@ impl Checkpointer {
             new_shards: Vec::new(),
             references: parts.references,
             reclaims: parts.reclaims,
+            next_reclaim: VolumeId(0),
             ended: parts.ended,
             step_rows: RECLAIM_VERSIONS_MAX,
             receiving,

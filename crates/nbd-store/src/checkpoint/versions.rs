@@ -28,6 +28,8 @@ use crate::transfer::ChunkImage;
 
 const LAST_CHUNK: ChunkIndex = ChunkIndex(u64::MAX);
 
+type Versions = Vec<(ChunkKey, Version)>;
+
 /// The new progress of some branches. `None` means that the reclaim is finished.
 type ReclaimChanges = BTreeMap<VolumeId, Option<ReclaimProgress>>;
 
@@ -60,12 +62,16 @@ impl Checkpointer {
     }
 
     fn reclaim_versions(&mut self) -> Result<u64, CheckpointError> {
-        let (unneeded, changes) = self.find_unneeded(self.changes_max()?)?;
-        let txn = self.base.database().write()?;
-        for (branch, progress) in &changes {
-            snapshots::put_reclaim(&txn, *branch, *progress)?;
+        let (unneeded, changes, last) = self.find_unneeded(self.changes_max()?)?;
+        // Mere progress is not worth a commit. A restart only scans these versions again.
+        if !unneeded.is_empty() || changes.values().any(Option::is_none) {
+            let txn = self.base.database().write()?;
+            for (branch, progress) in &changes {
+                snapshots::put_reclaim(&txn, *branch, *progress)?;
+            }
+            self.remove_versions(txn, &unneeded, Vec::new())?;
         }
-        self.remove_versions(txn, &unneeded, Vec::new())?;
+        self.next_reclaim = VolumeId(last.0.wrapping_add(1));
         self.reclaims_changed(changes);
         Ok(unneeded.len() as u64)
     }
@@ -80,13 +86,15 @@ impl Checkpointer {
         Ok(false)
     }
 
-    /// Continues the scans of the queued branches. Returns the versions to free and the progress.
+    /// Continues the scans of the queued branches. They take turns, because deletions can keep a
+    /// large one queued for ever. Returns the versions to free, the progress, and the last branch.
     fn find_unneeded(
         &self,
         changes_max: usize,
-    ) -> Result<(Vec<(ChunkKey, Version)>, ReclaimChanges), MetadataError> {
+    ) -> Result<(Versions, ReclaimChanges, VolumeId), MetadataError> {
         let (mut unneeded, mut changes, mut scanned) = (Vec::new(), ReclaimChanges::new(), 0);
-        for (&branch, progress) in &self.reclaims {
+        let (first, queue) = (self.next_reclaim, &self.reclaims);
+        for (&branch, progress) in queue.range(first..).chain(queue.range(..first)) {
             let shard = self.base.shard_of(branch);
             let Some(known) = self.references.get(&shard) else {
                 // A deleted shard has given up its claim together with its last version.
@@ -102,7 +110,7 @@ impl Checkpointer {
                 if scanned >= RECLAIM_VERSIONS_MAX || unneeded.len() + changes.len() >= changes_max
                 {
                     changes.insert(branch, Some(ReclaimProgress { next: key.1, ..*progress }));
-                    return Ok((unneeded, changes));
+                    return Ok((unneeded, changes, branch));
                 }
                 scanned += 1;
                 if !known.needs(branch, &version) {
@@ -111,7 +119,7 @@ impl Checkpointer {
             }
             changes.insert(branch, progress.repeats.then_some(ReclaimProgress::START));
         }
-        Ok((unneeded, changes))
+        Ok((unneeded, changes, VolumeId(u64::MAX)))
     }
 
     /// Removes the versions, commits `txn`, and frees their slots. `changed` updates the cache.
