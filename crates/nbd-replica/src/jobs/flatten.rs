@@ -34,6 +34,12 @@ const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// Delay before the task counts again for an automatic flatten that did not fit.
 const RECOUNT_PAUSE: Duration = Duration::from_secs(60);
 
+/// The least such delay, as a multiple of the count's time. The count of terabytes takes minutes.
+const RECOUNT_PAUSE_FACTOR: u32 = 100;
+
+/// How long the count for a flatten's progress may delay its first step. The rest is estimated.
+const COUNT_TIME_MAX: Duration = Duration::from_secs(5);
+
 /// Slots (256 MiB) after which the task waits for a checkpoint. Steps add almost nothing to the
 /// log, so its limit would not keep them from outrunning the disk.
 const UNFLUSHED_SLOTS_MAX: u64 = 4096;
@@ -127,8 +133,10 @@ impl Flattener<'_> {
             if !self.reader().flattening().is_empty() {
                 return;
             }
+            let began = Instant::now();
             if !room::is_ample(self.shard, volume).await {
-                self.too_large.insert(volume, Instant::now() + RECOUNT_PAUSE);
+                let pause = RECOUNT_PAUSE.max(began.elapsed() * RECOUNT_PAUSE_FACTOR);
+                self.too_large.insert(volume, Instant::now() + pause);
                 continue;
             }
             match self.shard.group.run(encode_flatten_volume(volume)).await {
@@ -142,11 +150,9 @@ impl Flattener<'_> {
         let HostedShard { group, hosting, .. } = self.shard;
         let (flattens, reader, id) = (&hosting.flattens, group.reader().clone(), volume.id);
         if !flattens.is_counted(volume) {
-            let reader = reader.clone();
-            flattens.set_total(
-                volume,
-                run_blocking(move || reader.stored().inherited_bytes(id)).await?,
-            );
+            let until = Instant::now() + COUNT_TIME_MAX;
+            let total = room::inherited_bytes(&reader, id, |_| Instant::now() < until).await?;
+            flattens.set_total(volume, total);
         }
         // The end of each flatten would restart the pass of the resync, which might then never end.
         // The copies would also lengthen the passes, which would throttle clients.

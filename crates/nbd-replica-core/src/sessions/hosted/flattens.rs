@@ -45,7 +45,8 @@ impl Flattens {
         Some(v1::Flatten {
             volume: volume.name.to_string(),
             bytes_done: progress.done,
-            bytes_total: progress.total,
+            // The total of a large volume is an estimate.
+            bytes_total: progress.total.map(|total| total.max(progress.done)),
             wait: progress.wait.into(),
         })
     }

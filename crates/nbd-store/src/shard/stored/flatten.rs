@@ -37,12 +37,26 @@ impl StoredShard<'_> {
     /// # Errors
     /// As [`Self::next_flatten_step`].
     pub fn inherited_bytes(&self, volume: VolumeId) -> Result<u64, ReadError> {
-        let Some(volume) = self.reader.stored_volume(volume) else { return Ok(0) };
-        let (mut first, mut slots) = (volume.flatten_next.unwrap_or(ChunkIndex(0)), 0);
-        while let Some(step) = self.plan_step(&volume, first, STATUS_CHUNKS_MAX)? {
-            (first, slots) = (step.end, slots + step.slots);
+        let (mut next, mut slots) = (None, 0);
+        while let Some(page) = self.inherited_page(volume, next)? {
+            (next, slots) = (Some(page.end), slots + page.slots);
         }
         Ok(slots * CHUNK_BYTES)
+    }
+
+    /// A bounded part of [`Self::inherited_bytes`], or `None` after the last. `from` is the end of
+    /// the page before, if there was one.
+    ///
+    /// # Errors
+    /// As [`Self::next_flatten_step`].
+    pub fn inherited_page(
+        &self,
+        volume: VolumeId,
+        from: Option<ChunkIndex>,
+    ) -> Result<Option<FlattenStep>, ReadError> {
+        let Some(volume) = self.reader.stored_volume(volume) else { return Ok(None) };
+        let first = from.or(volume.flatten_next).unwrap_or(ChunkIndex(0));
+        self.plan_step(&volume, first, STATUS_CHUNKS_MAX)
     }
 
     /// Plans the step that begins at `first`. Returns `None` beyond the end of the parent.
