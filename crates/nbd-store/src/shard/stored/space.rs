@@ -9,7 +9,7 @@ use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use super::StoredShard;
 use crate::chunk::Target;
 use crate::chunk::database::{ChunkReader, MetadataError};
-use crate::chunk::meta::ChunkMeta;
+use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::{HOLE_ROWS_PER_SLOT, STATUS_CHUNKS_MAX};
 use crate::overlay::ZeroKind;
 use crate::shard::layers::Overlays;
@@ -21,11 +21,17 @@ use crate::space::{ReservationKind, ReservationResult};
 /// table scan, because a write-zeroes can have any length.
 const POINT_LOOKUPS_MAX: u64 = 64;
 
+/// About this many rows of chunks share a page of the database.
+const ROWS_PER_PAGE: u64 = 32;
+
+/// The pages that a count of unflushed chunks reads. A spinning disk needs a second for them.
+const SAMPLED_PAGES_MAX: usize = 128;
+
 impl StoredShard<'_> {
     /// The bytes that `volume` occupies in the data file, a multiple of 64 KiB. Includes new chunks
     /// that are not flushed yet. Trims and deletions count only after the next checkpoint.
-    /// Inherited chunks do not count.
-    /// **Blocks** to look up each changed chunk.
+    /// Inherited chunks do not count. **Blocks** to look up the changed chunks. If these are many
+    /// and scattered, the new ones among them are estimated.
     ///
     /// # Errors
     /// A failure of the database.
@@ -215,20 +221,38 @@ impl StoredShard<'_> {
         for (id, at) in found {
             changed.entry(id).or_default().insert(at);
         }
+        let mut unknown = Vec::new();
         for (volume, mut chunks) in changed {
             for (_, range) in zeroed.iter().filter(|(of, _)| *of == volume) {
                 chunks
                     .extract_if(ChunkIndex(range.start)..ChunkIndex(range.end), |_| true)
                     .for_each(drop);
             }
-            let metas = self.shard.base.load(volume, chunks)?;
-            unallocated +=
-                metas.iter().filter(|(_, stored)| lacks_slot(stored.as_ref())).count() as u64;
+            for chunk in chunks {
+                match self.shard.base.cached(volume, chunk) {
+                    Some(stored) => unallocated += u64::from(lacks_slot(stored.as_ref())),
+                    None => unknown.push((volume, chunk)),
+                }
+            }
         }
         for (volume, range) in zeroed {
             unallocated += self.unallocated_chunks(volume, range)?;
         }
-        Ok(unallocated)
+        Ok(unallocated + self.sample_unallocated(&unknown)?)
+    }
+
+    /// Counts the ascending `keys` that have no slot. If their rows lie in many pages, this looks
+    /// up an even sample, because health and the planner do not wait for thousands of reads.
+    fn sample_unallocated(&self, keys: &[ChunkKey]) -> Result<u64, ReadError> {
+        let page_of = |(volume, chunk): &ChunkKey| (*volume, chunk.0 / ROWS_PER_PAGE);
+        let pages = || keys.chunk_by(|one, other| page_of(one) == page_of(other));
+        let (mut sampled, mut found) = (0, 0);
+        for page in pages().step_by(pages().count().div_ceil(SAMPLED_PAGES_MAX).max(1)) {
+            let metas = self.shard.base.load(page[0].0, page.iter().map(|key| key.1))?;
+            found += metas.iter().filter(|(_, stored)| lacks_slot(stored.as_ref())).count();
+            sampled += page.len();
+        }
+        Ok((keys.len() as u64 * found as u64).checked_div(sampled as u64).unwrap_or(0))
     }
 
     /// Counts the chunks of the range that have no slot.
