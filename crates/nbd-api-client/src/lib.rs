@@ -23,6 +23,7 @@ mod outage;
 mod refresh;
 mod request;
 pub mod requests;
+mod resize;
 mod server;
 #[cfg(test)]
 mod tests;

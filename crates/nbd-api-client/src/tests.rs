@@ -181,3 +181,24 @@ fn the_error_names_all_servers_if_none_answers() {
     let error = client(&list).delete(&volumes()).unwrap_err();
     assert_eq!(error.to_string(), format!("no control API at {list}: connection refused"));
 }
+
+#[test]
+fn a_shrink_is_repeated_until_it_ends_and_sent_whole_to_an_earlier_release() {
+    let sized = |size: u64| {
+        let volume = json!({"name": "v", "id": "1", "shard": 0, "size": size, "description": "",
+            "labels": {}});
+        Reply::ok(&volume)
+    };
+    for (replies, expected) in [
+        (vec![sized(9), sized(9), sized(5)], (Some(5), vec![true; 3])),
+        (vec![Reply::problem(400, "malformed"), sized(5)], (Some(5), vec![true, false])),
+        // The step may still take effect, so only the user may repeat it.
+        (vec![sized(9), Reply::problem(503, "unavailable"), sized(5)], (None, vec![true; 2])),
+    ] {
+        let server = ScriptedServer::start(replies);
+        let reply =
+            client(&server.url).resize("v", &nbd_api::ResizeVolume { size: 5, force: true });
+        let partial = server.requests().into_iter().map(|it| it.contains("?partial=true "));
+        assert_eq!((reply.ok().map(|it| it.value().unwrap().size), partial.collect()), expected);
+    }
+}

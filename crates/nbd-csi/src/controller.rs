@@ -141,7 +141,7 @@ impl Controller {
     }
 
     fn resize(&self, name: &str, change: ResizeVolume) -> Result<()> {
-        self.api.send(&requests::resize_volume(name, &change, None)).map(drop).map_err(of_api)
+        self.api.resize(name, &change).map(drop).map_err(of_api)
     }
 
     /// Also finds a deleted volume that stays for its snapshots.

@@ -6,7 +6,7 @@ pub mod failure;
 pub mod log_thread;
 mod pacer;
 mod prefill;
-pub(crate) mod range_pace;
+pub mod range_pace;
 pub mod space;
 #[cfg(test)]
 mod test_store;

@@ -4215,6 +4215,9 @@ pub struct ResizeVolumeRequest {
     /// Refuses the call unless the volume still has this `branch`, which a rollback changes.
     #[prost(uint64, optional, tag = "7")]
     pub branch: ::core::option::Option<u64>,
+    /// A shrink with `from` may cut off less, or nothing. The caller then continues from the new size.
+    #[prost(bool, tag = "8")]
+    pub in_steps: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResizeVolumeReply {

@@ -61,6 +61,14 @@ impl Snapshots {
         self.call("POST", "/volumes", &json!({"name": name, "size": size}));
     }
 
+    /// Grows a volume, or takes one step of a shrink. Returns the size afterwards.
+    #[track_caller]
+    pub fn resize_partly(&self, volume: &str, size: u64) -> u64 {
+        let path = format!("/volumes/{volume}/resize?partial=true");
+        let resized = self.call("POST", &path, &json!({"size": size, "force": true}));
+        resized["size"].as_u64().expect("a volume has a size")
+    }
+
     /// Sets both limits of a volume. 0 means no limit.
     #[track_caller]
     pub fn limit(&self, volume: &str, iops: u64, bandwidth: u64) {

@@ -197,13 +197,14 @@ impl Cluster {
     ) -> Result<v1::ResizeVolumeReply, CallError> {
         let time = self.ensure_id(shard, time).await?;
         let traced = CallSpan::begin("Control/resize_volume", shard);
-        let answer =
-            self.call_shard(RetryPolicy::AtMostOnce, shard.into(), time, |to, channel, left| {
-                let target = Some(self.target(to));
-                let request =
-                    traced.request(left, v1::ResizeVolumeRequest { target, ..message.clone() });
-                async move { Ok(control(channel).resize_volume(request).await?.into_inner()) }
-            });
+        // A step may wait for a checkpoint.
+        let policy = if message.in_steps { RetryPolicy::Lengthy } else { RetryPolicy::AtMostOnce };
+        let answer = self.call_shard(policy, shard.into(), time, |to, channel, left| {
+            let target = Some(self.target(to));
+            let request =
+                traced.request(left, v1::ResizeVolumeRequest { target, ..message.clone() });
+            async move { Ok(control(channel).resize_volume(request).await?.into_inner()) }
+        });
         let answer = answer.await.map(|(_, reply)| reply);
         traced.end(answer)
     }

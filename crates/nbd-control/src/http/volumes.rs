@@ -346,6 +346,9 @@ fn parse_resize(mut fields: Fields) -> Result<ResizeVolume, ErrorResponse> {
         ("name" = String, Path, description = "The volume's name, percent-encoded."),
         ("holder" = Option<String>, Query, description =
             "Answer 409 unless the volume has this `holder` when the request arrives."),
+        ("partial" = Option<bool>, Query, description =
+            "A shrink may cut off only a part: repeat it until the volume has the size. Otherwise \
+             cutting off hundreds of GiB of data can pause all volumes of the same nodes."),
     ),
     request_body(content = ResizeVolume, description = "The new size."),
     responses((status = 200, description = "The updated volume.", body = Volume))
@@ -356,7 +359,8 @@ pub(super) async fn resize(
     params: Params,
     Body(fields): Body,
 ) -> Result<Json<Volume>, ErrorResponse> {
-    params.only(&["holder"], &[])?;
+    params.only(&["holder", "partial"], &[])?;
+    let in_steps = params.flag("partial")?;
     let ResizeVolume { size, force } = parse_resize(fields)?;
     let deadline = api.deadline();
     let (shard, reply) = find(&api, &name, deadline).await?;
@@ -390,6 +394,7 @@ pub(super) async fn resize(
         now_ms,
         from: now.size,
         branch: params.one("holder").map(|_| now.branch),
+        in_steps,
     };
     // Send `force` only if necessary. A delayed attempt then cannot shrink a volume that has grown
     // in the meantime.
@@ -405,12 +410,13 @@ pub(super) async fn resize(
         Some(answer) => answer?,
         None => cluster.shrink_volume(shard, deadline.left(), request(true)).await?,
     };
-    if size != now.size {
-        let [from, to] = [now.size, size].map(ByteSize::new);
+    let volume = reply.volume.ok_or_else(|| incomplete(shard))?;
+    if volume.size != now.size {
+        let [from, to] = [now.size, volume.size].map(ByteSize::new);
         let message = format!("resized the volume from {from:#} to {to:#}");
         api.record(Event::new("volume_resized", message).of_volume(&name).of_shard(shard));
     }
-    Ok(Json(volume_view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)))
+    Ok(Json(volume_view(shard, volume)))
 }
 
 /// Validates the body of a trace request.

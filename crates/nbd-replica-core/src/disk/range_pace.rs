@@ -1,16 +1,17 @@
-//! Admits trims and write-zeroes only as fast as checkpoints flush them.
+//! Admits trims, write-zeroes and shrinks only as fast as checkpoints flush them.
 //!
 //! Such a command takes 64 bytes of log, but its checkpoint changes a row for each chunk. Without a
 //! limit, one client could give a checkpoint minutes of work. The log would fill meanwhile, and
 //! stop all shards of the node.
 
 use std::convert::Infallible;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use nbd_model::limits::{CHUNK_BYTES, to_usize};
-use nbd_model::{CommandHeader, CommandKind, Epoch, SessionId, encode_close_session};
+use nbd_model::{CommandHeader, CommandKind, Epoch, SessionId, VolumeId, encode_close_session};
 use nbd_service::workers::run_blocking;
 use nbd_store::ShardReader;
 use nbd_store::limits::RANGE_CHUNKS_CHECKPOINT;
@@ -33,6 +34,9 @@ const SHORT_ROWS_MAX: u64 = 4 * LONG_ROWS_MAX;
 /// The longest wait for the previous range. Its shard may lack a majority, or disk space.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// The longest wait for a step of a shrink. It must end well before the control call does.
+const SHRINK_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// Interval between the entries that [`keep_log_busy`] proposes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -50,6 +54,31 @@ pub(crate) struct RangePace {
 #[derive(Debug, Default)]
 pub(crate) struct AdmittedRange {
     _last: Option<OwnedMutexGuard<()>>,
+}
+
+/// A part of a shrink that the next checkpoint can take. Hold it until it is applied or abandoned.
+#[derive(Debug)]
+pub struct ShrinkStep {
+    /// The size of the volume after this step.
+    pub size: u64,
+    _range: AdmittedRange,
+}
+
+impl CheckpointHandle {
+    /// Admits the next step of a shrink that cuts off `bytes`. After `None`, ask again.
+    pub async fn admit_shrink(
+        &self,
+        reader: &ShardReader,
+        volume: VolumeId,
+        bytes: Range<u64>,
+    ) -> Option<ShrinkStep> {
+        let (reader, whole) = (reader.clone(), (bytes.start, 0));
+        let plan = move || reader.stored().shrink_step(volume, bytes, to_usize(LONG_ROWS_MAX));
+        // A range that cannot be counted fails later, with its own error.
+        let (size, rows) = run_blocking(plan).await.unwrap_or(whole);
+        let admitted = timeout(SHRINK_WAIT_MAX, self.range_pace().admit_rows(self, rows as u64));
+        Some(ShrinkStep { size, _range: admitted.await.ok()? })
+    }
 }
 
 impl RangePace {

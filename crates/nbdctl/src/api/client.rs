@@ -3,8 +3,8 @@
 use std::io::Read;
 use std::time::Duration;
 
-use nbd_api::Page;
-use nbd_api_client::requests::List;
+use nbd_api::{Page, ResizeVolume, Volume};
+use nbd_api_client::requests::{self, List};
 use nbd_api_client::{ApiResponse, Error, ListScope, RESPONSE_TIMEOUT, Reply, Request, Url};
 use nbd_service::tls::LoadError;
 use serde::de::DeserializeOwned;
@@ -54,6 +54,10 @@ impl Client {
 
     pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request<T>) -> Result<T, Failure> {
         Ok(self.send(request)?.value()?)
+    }
+
+    pub(crate) fn resize(&self, name: &str, body: &ResizeVolume) -> Result<Reply<Volume>, Failure> {
+        self.call(requests::resize_volume(name, body, None).url(), |api| api.resize(name, body))
     }
 
     pub(crate) fn collect<T: DeserializeOwned>(

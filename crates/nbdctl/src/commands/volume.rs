@@ -512,8 +512,7 @@ fn hidden_lines(SnapshotUse { hidden, inherited, .. }: SnapshotUse) -> Vec<Cell>
 }
 
 fn resize(mut context: CommandContext, name: &str, size: u64, force: bool) -> Result<(), Failure> {
-    let request = requests::resize_volume(name, &ResizeVolume { size, force }, None);
-    let response = context.client.send(&request)?;
+    let response = context.client.resize(name, &ResizeVolume { size, force })?;
     context.out.print_response(&response, |_, volume: &Volume| size_line(volume))?;
     note_insufficient_space(&context, name);
     Ok(())

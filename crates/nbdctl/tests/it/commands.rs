@@ -184,7 +184,7 @@ fn words_of_other_tools_are_understood() {
         ("drain nbd-1-1 --json", "POST /nodes/nbd-1-1/drain"),
         ("volume create -s 10Gi a", "POST /volumes"),
         ("resize --size 20G a", "POST /volumes/a/resize"),
-        ("volume resize a 1G --allow-shrink", "POST /volumes/a/resize"),
+        ("volume resize a 1G --allow-shrink", "POST /volumes/a/resize?partial=true"),
         ("volume delete a", "DELETE /volumes/a"),
         ("--no-headers get nodes", "GET /nodes"),
         ("create b -l team=a", "POST /volumes"),

@@ -160,6 +160,46 @@ impl StoredShard<'_> {
         Ok(rows)
     }
 
+    /// Plans the next step of a shrink that cuts off `bytes`. Returns the size after the step, and
+    /// its [`Self::rows_to_trim`]. A step has at most about `rows_max` rows, which must not be 0.
+    ///
+    /// # Errors
+    /// As [`Self::rows_to_trim`].
+    pub fn shrink_step(
+        &self,
+        volume: VolumeId,
+        bytes: Range<u64>,
+        rows_max: usize,
+    ) -> Result<(u64, usize), ReadError> {
+        let (mut len, mut shorter) = (rows_max as u64 * CHUNK_BYTES, None);
+        loop {
+            let size = (bytes.end.saturating_sub(len) / CHUNK_BYTES * CHUNK_BYTES).max(bytes.start);
+            let rows = self.rows_to_trim(volume, (size, bytes.end - size), rows_max)?;
+            if rows == rows_max {
+                return Ok(shorter.unwrap_or((size, rows)));
+            }
+            if size == bytes.start {
+                return Ok((size, rows));
+            }
+            (len, shorter) = (2 * len, Some((size, rows)));
+        }
+    }
+
+    /// The part of [`Self::allocated_total`] that reclaim is freeing after the deletion or rollback
+    /// of volumes. Omits the branches that snapshots still read.
+    ///
+    /// # Errors
+    /// A failure of the database.
+    pub fn freeing_bytes(&self) -> Result<u64, ReadError> {
+        let (base, shard) = (&self.shard.base, self.shard.id);
+        let ended = base.database().ended_branches()?.into_keys();
+        let snapshots = &self.shard.state.read().metadata.snapshots;
+        let unneeded = ended.filter(|it| {
+            base.shard_of(*it) == shard && snapshots.references().newest(*it).is_none()
+        });
+        Ok(unneeded.map(|branch| base.counts().of(branch)).sum::<u64>() * CHUNK_BYTES)
+    }
+
     /// Whether a deleted or rolled back volume of this shard has outlasted its checkpoint.
     ///
     /// # Errors

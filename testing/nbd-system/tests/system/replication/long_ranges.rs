@@ -65,3 +65,36 @@ fn one_request_clears_terabytes_exactly() {
     }
     cluster.wait_until_equal();
 }
+
+mod long {
+    use super::*;
+
+    // Bug: one checkpoint removed all chunks that a shrink had cut off.
+    #[test]
+    fn a_shrink_waits_for_checkpoints_between_its_steps() {
+        let mut cluster = Cluster::builder().start();
+        cluster.wait_until_serving();
+        let (mut client, api) = (huge_volume(&cluster), Snapshots::of(&cluster));
+        // Allocated zeroes take disk space, but nothing is written.
+        (0..9).for_each(|at| client.write_zeroes(at * GIB, GIB, true).unwrap());
+        client.write(0, &[1; 8192]).unwrap();
+        client.write(SIZE - 4096, &[1; 4096]).unwrap();
+        let before = checkpoints(&cluster, 0);
+        wait_until("a checkpoint of all chunks", || {
+            client.write_zeroes(20 * GIB, 4 * GIB, false).unwrap();
+            checkpoints(&cluster, 0) > before + 1.0
+        });
+        let mut sizes = vec![SIZE];
+        while sizes[sizes.len() - 1] > 4096 {
+            sizes.push(api.resize_partly("huge", 4096));
+        }
+        sizes.dedup();
+        assert!(sizes.is_sorted_by(|old, new| old > new) && sizes.len() > 3, "{sizes:?}");
+        let stored = api.get("/volumes/huge")["allocated"].as_u64().unwrap();
+        assert!(stored <= 8 * GIB + MIB, "the last checkpoint must free {stored} bytes");
+        assert_eq!(api.resize_partly("huge", SIZE), SIZE);
+        let mut client = cluster.at(0).connect("huge").unwrap();
+        assert_eq!(client.read(4095, 2).unwrap(), [1, 0]);
+        assert_eq!(client.read(SIZE - 4096, 4096).unwrap(), [0; 4096]);
+    }
+}

@@ -163,8 +163,7 @@ impl Caller {
             size,
             force,
             now_ms: 5,
-            from: 0,
-            branch: None,
+            ..Default::default()
         };
         let reply = self.call(|mut client| {
             let request = request.clone();
