@@ -9,7 +9,7 @@ use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1;
 use nbd_service::units::ByteSize;
 use nbd_service::workers::run_blocking;
-use nbd_store::{ShardReader, SpaceGauge};
+use nbd_store::{ReadError, ShardReader, SpaceGauge};
 use tonic::Status;
 
 use crate::registry::HostedReplica;
@@ -73,8 +73,11 @@ pub(crate) async fn by_kind(hosted: &[Arc<HostedReplica>]) -> Result<v1::NodeSpa
     for reader in hosted.iter().map(|replica| replica.group.reader().clone()) {
         let total = replica_bytes(&reader).await?;
         space.provisioned = space.provisioned.saturating_add(reader.provisioned_bytes());
-        let count = move || (reader.preserved_total(), reader.deleted_bytes());
-        let (snapshots, deleted) = run_blocking(count).await;
+        let count = move || {
+            let freeing = reader.stored().freeing_bytes()?;
+            Ok((reader.preserved_total(), reader.deleted_bytes() + freeing))
+        };
+        let (snapshots, deleted) = run_blocking(count).await.map_err(|error| uncounted(&error))?;
         space.volumes += total.saturating_sub(snapshots + deleted);
         space.snapshots += snapshots;
         space.deleted += deleted;
@@ -86,5 +89,9 @@ pub(crate) async fn by_kind(hosted: &[Arc<HostedReplica>]) -> Result<v1::NodeSpa
 pub(crate) async fn replica_bytes(reader: &ShardReader) -> Result<u64, Status> {
     let reader = reader.clone();
     let counted = run_blocking(move || reader.stored().allocated_total()).await;
-    counted.map_err(|error| Status::internal(format!("cannot count allocated bytes: {error}")))
+    counted.map_err(|error| uncounted(&error))
+}
+
+fn uncounted(error: &ReadError) -> Status {
+    Status::internal(format!("cannot count allocated bytes: {error}"))
 }

@@ -60,6 +60,7 @@ fn the_checkpoint_of_a_deletion_or_rollback_does_not_grow_with_the_volume() {
         assert_eq!(store.node.checkpointer.run().unwrap().chunks, 30);
         let (freed, kept) = if end.len() == 1 { (chunks - 30, 0) } else { (0, chunks) };
         assert_eq!(store.node.space.freeing_bytes(), (freed * CHUNK) as u64);
+        assert_eq!(store.node.reader.stored().freeing_bytes().unwrap(), (freed * CHUNK) as u64);
         store.settle();
         assert_eq!((store.slots_in_use(), store.node.space.freeing_bytes()), (kept as u64, 0));
         store.check().unwrap();
