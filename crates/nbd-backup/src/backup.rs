@@ -259,12 +259,15 @@ impl Run<'_> {
         let uploads_max = if options.saves_memory { 1 } else { UPLOADS_MAX };
         let mut section = Section::new(volume, number, uploads_max);
         let mut losses = section.load(backup.sections.get(&number).copied()).await?;
-        // An interrupted run has read back each section that it began, and marked the damage.
-        if number * SECTION_CHUNKS >= self.remaining.from {
-            section.read_back(self.share, &mut losses).await?;
-        }
         for damage in losses.packs.values() {
             volume.mark_damaged(damage).await;
+        }
+        // An interrupted run has read back each section that it began. Only its marks tell a later
+        // run of the damage, so they must not fail.
+        if number * SECTION_CHUNKS >= self.remaining.from {
+            for damage in section.read_back(self.share, &mut losses).await? {
+                volume.put_damage_mark(&damage).await?;
+            }
         }
         let plan = Plan::new(source, &backup.snapshot, &self.remaining, number, &losses.chunks);
         let plan = section.apply(plan.await?, losses.packs.keys().copied().collect()).await?;
@@ -286,7 +289,7 @@ impl Run<'_> {
         mut batches: mpsc::Receiver<Batch>,
     ) -> Result<()> {
         let Context { options, progress, .. } = self.context;
-        let mut next = 0;
+        let mut next = section.number * SECTION_CHUNKS;
         loop {
             let batch = match progress.unless_stopped(async { Ok(batches.recv().await) }).await {
                 Ok(Some(batch)) => batch,

@@ -154,15 +154,19 @@ impl VolumeStore {
     }
 
     /// Keeps the next backup from building on a damaged pack, if the store lets this process write.
-    pub(crate) async fn mark_damaged(&self, Damage { path, reason }: &Damage) {
+    pub(crate) async fn mark_damaged(&self, damage: &Damage) {
         // A listing shows the other kinds of damage.
         if matches!(
-            *reason,
+            damage.reason,
             Damage::ALTERED | Damage::MALFORMED | Damage::UNREADABLE | Damage::ARCHIVED
         ) {
-            let _ =
-                self.store.put(&format!("{path}{}", Mark::Damaged.suffix()), Bytes::new()).await;
+            let _ = self.put_damage_mark(damage).await;
         }
+    }
+
+    /// Like [`Self::mark_damaged`], for any damage, and for a caller that relies on the mark.
+    pub(crate) async fn put_damage_mark(&self, Damage { path, .. }: &Damage) -> Result<()> {
+        Ok(self.store.put(&format!("{path}{}", Mark::Damaged.suffix()), Bytes::new()).await?)
     }
 
     pub(crate) fn damage(&self, piece: Piece, reason: &'static str) -> Damage {

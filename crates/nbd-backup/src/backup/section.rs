@@ -123,9 +123,15 @@ impl Section {
     }
 
     /// Downloads the chunks in a share of the packs, and adds the damaged packs to `losses`.
-    pub(super) async fn read_back(&mut self, share: Share, losses: &mut Losses) -> Result<()> {
+    /// Returns the added damage.
+    pub(super) async fn read_back(
+        &mut self,
+        share: Share,
+        losses: &mut Losses,
+    ) -> Result<Vec<Damage>> {
+        let mut found = Vec::new();
         if !self.map.packs.keys().any(|pack| share.contains(*pack)) {
-            return Ok(());
+            return Ok(found);
         }
         let numbers = Vec::from_iter(self.map.pages.keys().copied());
         for pages in numbers.chunks(to_usize(CHECK_PAGES_MAX)).map(<[u64]>::to_vec) {
@@ -139,11 +145,15 @@ impl Section {
             let mut spans = self.volume.fetch_spans(pieces);
             while let Some(span) = spans.try_next().await? {
                 for (piece, content) in span {
-                    losses.packs.extend(content.err().map(|damage| (piece.place.pack, damage)));
+                    if let Err(damage) = content
+                        && losses.packs.insert(piece.place.pack, damage.clone()).is_none()
+                    {
+                        found.push(damage);
+                    }
                 }
             }
         }
-        Ok(())
+        Ok(found)
     }
 
     /// Removes what `plan` discards. Adds the chunks of `damaged` and poor packs to the plan.

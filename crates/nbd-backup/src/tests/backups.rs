@@ -149,6 +149,39 @@ async fn a_stopped_backup_saves_its_work_and_unlocks() {
     world.restore(&report.backup).await.unwrap();
 }
 
+// Bug: the resumed run skipped the read-back, and kept a damaged pack whose mark had failed.
+#[tokio::test]
+async fn a_resumed_backup_keeps_no_damage_that_its_first_attempt_has_found() {
+    let mut start = World::new(200 * CHUNK).await;
+    start.volume.write(199 * CHUNK, &noise(0, 1 << 16));
+    start.backup().await.unwrap();
+    start.store.flip(&start.data_packs()[0], 100);
+    start.store.pass_minutes(30 * 24 * 60);
+    (0..40).for_each(|number| start.volume.write(2 * number * CHUNK, b"data"));
+    start.options.read_back = true;
+    for at in 0.. {
+        let world = start.fork();
+        let process = world.process(Fault::Fail, at);
+        let stop_after_first_batch = async {
+            while process.progress.bytes().0 == 0 {
+                tokio::task::yield_now().await;
+            }
+            process.progress.stop();
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            biased;
+            () = stop_after_first_batch => {}
+            _ = process.backup() => {}
+        }
+        world.store.pass_minutes(60);
+        world.restore(&world.backup().await.unwrap().backup).await.unwrap();
+        if !process.gate.was_reached() {
+            break;
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_resumed_backup_of_an_unchanged_volume_continues_its_read_back() {
     let mut start = World::new(3 * SECTION).await;
