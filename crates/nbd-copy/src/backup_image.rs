@@ -1,7 +1,6 @@
 //! A backup in a repository, as the source of a copy.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use anyhow::Result;
@@ -9,6 +8,7 @@ use nbd_backup::{Backup, Error, Id, Lease, Leases, Reader, Repository};
 use serde::Serialize;
 
 use super::backup::identity::identity_of;
+use super::difference::Ranges;
 use super::endpoint::Region;
 use super::engine::lock;
 use super::failure::Failure;
@@ -32,8 +32,8 @@ pub struct BackupImage {
 /// A snapshot from which few changes lead to a backup.
 pub(super) struct Base {
     pub(super) snapshot: nbd_api::Snapshot,
-    /// The bytes in which the backup may differ: ascending, and in whole chunks up to its size.
-    pub(super) differences: Vec<Range<u64>>,
+    /// The chunks in which the backup may differ, up to its size.
+    pub(super) differences: Ranges,
 }
 
 /// A damaged range that was read as zeroes.
@@ -99,8 +99,9 @@ impl BackupImage {
         let Self { repository, backup, .. } = self;
         let source_of =
             |it: &Backup| snapshots.iter().find(|one| identity_of(cluster_id, one) == it.snapshot);
+        let mut differences = Ranges::none(self.size());
         if let Some(snapshot) = source_of(backup) {
-            return Ok(Some(Base { snapshot: snapshot.clone(), differences: Vec::new() }));
+            return Ok(Some(Base { snapshot: snapshot.clone(), differences }));
         }
         let others = match repository.list(repository.directory_of(backup)).await {
             Err(Error::UnsupportedVersion { .. }) => return Ok(None),
@@ -109,7 +110,9 @@ impl BackupImage {
         let bases = others.iter().filter_map(|other| Some((other, source_of(other)?)));
         let nearest = bases.min_by_key(|(other, _)| other.sequence.abs_diff(backup.sequence));
         let Some((other, snapshot)) = nearest else { return Ok(None) };
-        let differences = self.reader.differences(&repository.reader(other)).await?;
+        for range in self.reader.differences(&repository.reader(other)).await? {
+            differences.add(range);
+        }
         Ok(Some(Base { snapshot: snapshot.clone(), differences }))
     }
 

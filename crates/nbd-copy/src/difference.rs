@@ -17,12 +17,18 @@ use super::engine::{CopyState, Piece, Planner};
 use super::remote::if_readable;
 use super::verify::nonzero_ranges;
 
-/// Byte ranges in ascending order, of which none touches another.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Ranges(Vec<Range<u64>>);
+/// Whole chunks, of which the last one stops at `end`.
+///
+/// Each chunk has one bit, so a TiB takes 2 MiB. A list of scattered ranges could take 128 MiB.
+#[derive(Debug)]
+pub(super) struct Ranges {
+    end: u64,
+    /// All chunks beyond these words are included.
+    words: Vec<u64>,
+}
 
 /// Where a target differs from its source.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Difference {
     /// The source has data there.
     pub(super) data: Ranges,
@@ -38,52 +44,79 @@ pub(super) struct Comparison {
     has_written: Arc<AtomicBool>,
 }
 
-impl FromIterator<Range<u64>> for Ranges {
-    fn from_iter<I: IntoIterator<Item = Range<u64>>>(ranges: I) -> Self {
-        let mut ranges = Vec::from_iter(ranges.into_iter().filter(|range| !range.is_empty()));
-        ranges.sort_unstable_by_key(|range| range.start);
-        ranges.dedup_by(|next, last| {
-            let touches = next.start <= last.end;
-            if touches {
-                last.end = last.end.max(next.end);
-            }
-            touches
-        });
-        Self(ranges)
-    }
-}
-
 impl Ranges {
-    pub(super) fn up_to(end: u64) -> Self {
-        std::iter::once(0..end).collect()
+    pub(super) const fn up_to(end: u64) -> Self {
+        Self { end, words: Vec::new() }
     }
 
+    pub(super) fn none(end: u64) -> Self {
+        Self { end, words: vec![0; to_usize(end.div_ceil(64 * CHUNK_BYTES))] }
+    }
+
+    /// Adds the chunks that `range` touches before the end.
+    pub(super) fn add(&mut self, range: Range<u64>) {
+        let range = range.start..range.end.min(self.end);
+        let (mut chunk, end) = (range.start / CHUNK_BYTES, range.end.div_ceil(CHUNK_BYTES));
+        while chunk < end && !range.is_empty() {
+            let count = (end - chunk).min(64 - chunk % 64);
+            if let Some(word) = self.words.get_mut(to_usize(chunk / 64)) {
+                *word |= (u64::MAX >> (64 - count)) << (chunk % 64);
+            }
+            chunk += count;
+        }
+    }
+
+    pub(super) fn contains(&self, offset: u64) -> bool {
+        let chunk = offset / CHUNK_BYTES;
+        let word = self.words.get(to_usize(chunk / 64));
+        offset < self.end && word.is_none_or(|word| (word >> (chunk % 64)) & 1 == 1)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    /// The ranges in ascending order. None touches another.
     pub(super) fn iter(&self) -> impl Iterator<Item = Range<u64>> {
-        self.0.iter().cloned()
+        let mut at = 0;
+        std::iter::from_fn(move || {
+            let start = self.seek(at, true);
+            at = self.seek(start, false);
+            (start < at).then_some(start..at)
+        })
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    /// The offset of the first chunk from `offset` on that `is_included` describes, or the end.
+    fn seek(&self, offset: u64, is_included: bool) -> u64 {
+        let mut chunk = offset.div_ceil(CHUNK_BYTES);
+        while let Some(&word) = self.words.get(to_usize(chunk / 64)) {
+            let rest = (if is_included { word } else { !word }) >> (chunk % 64);
+            if rest != 0 {
+                return self.end.min((chunk + u64::from(rest.trailing_zeros())) * CHUNK_BYTES);
+            }
+            chunk += 64 - chunk % 64;
+        }
+        if is_included { self.end.min(chunk * CHUNK_BYTES) } else { self.end }
+    }
+
+    fn bytes(&self) -> u64 {
         self.iter().map(|range| range.end - range.start).sum()
     }
 
-    /// The bytes of all chunks that the ranges touch.
+    /// The space that the chunks take.
     pub(super) fn chunk_bytes(&self) -> u64 {
-        let widen = |Range { start, end }| {
-            start - start % CHUNK_BYTES..u64::next_multiple_of(end, CHUNK_BYTES)
-        };
-        Self::from_iter(self.iter().map(widen)).bytes()
-    }
-
-    /// The bytes of the chunks that both touch.
-    pub(super) fn common_chunk_bytes(&self, other: &Self) -> u64 {
-        let union = Self::from_iter(self.iter().chain(other.iter()));
-        self.chunk_bytes() + other.chunk_bytes() - union.chunk_bytes()
+        self.bytes().next_multiple_of(CHUNK_BYTES)
     }
 }
 
 impl Difference {
-    pub(super) fn bytes(&self) -> u64 {
-        self.data.bytes() + self.zeroes.bytes()
+    /// No difference in the bytes up to `end`.
+    pub(super) fn none(end: u64) -> Self {
+        Self { data: Ranges::none(end), zeroes: Ranges::none(end) }
+    }
+
+    fn add(&mut self, Piece { offset, len, zero }: Piece) {
+        if zero { &mut self.zeroes } else { &mut self.data }.add(offset..offset + len);
     }
 }
 
@@ -100,17 +133,21 @@ impl Comparison {
 
     /// Reads all of `ranges`, and writes nothing. Past its end, the target counts as zeroes.
     pub(super) async fn find(&self, ranges: &Ranges) -> Result<Difference> {
-        self.run(ranges, false).await
+        let mut difference = Difference::none(ranges.end);
+        self.run(ranges, false, |part| difference.add(part)).await?;
+        Ok(difference)
     }
 
-    /// Gives the target the source's content in `ranges`, and returns what that has changed.
-    pub(super) async fn correct(&self, ranges: &Ranges) -> Result<Difference> {
-        self.run(ranges, true).await
+    /// Gives the target the source's content in `ranges`. Returns how many bytes it has written.
+    pub(super) async fn correct(&self, ranges: &Ranges) -> Result<u64> {
+        let mut bytes = 0;
+        self.run(ranges, true, |part| bytes += part.len).await?;
+        Ok(bytes)
     }
 
-    async fn run(&self, ranges: &Ranges, writes: bool) -> Result<Difference> {
+    async fn run(&self, ranges: &Ranges, writes: bool, found: impl FnMut(Piece)) -> Result<()> {
         let mut tasks = JoinSet::new();
-        let result = self.run_with(&mut tasks, ranges, writes).await;
+        let result = self.run_with(&mut tasks, ranges, writes, found).await;
         // A task that still runs could write after the caller has asked `has_written`.
         tasks.shutdown().await;
         result
@@ -121,14 +158,14 @@ impl Comparison {
         tasks: &mut JoinSet<Result<Vec<Piece>>>,
         ranges: &Ranges,
         writes: bool,
-    ) -> Result<Difference> {
-        let mut found = Vec::new();
+        mut found: impl FnMut(Piece),
+    ) -> Result<()> {
         self.copy_state.progress.begin(ranges.bytes(), 0);
         for Range { start, end } in ranges.iter() {
             let mut planner = Planner::new(self.source.clone(), start, end);
             while let Some(piece) = planner.next().await? {
                 while let Some(result) = tasks.try_join_next() {
-                    found.extend(result.context("compare")??);
+                    result.context("compare")??.into_iter().for_each(&mut found);
                 }
                 let cost = if piece.zero { 64 << 10 } else { u32::try_from(2 * piece.len)? };
                 let (permit, this) = (self.copy_state.reserve(cost).await, self.clone());
@@ -144,13 +181,9 @@ impl Comparison {
             }
         }
         while let Some(result) = tasks.join_next().await {
-            found.extend(result.context("compare")??);
+            result.context("compare")??.into_iter().for_each(&mut found);
         }
-        let of_kind = |zero| {
-            let parts = found.iter().filter(|part| part.zero == zero);
-            parts.map(|part| part.offset..part.offset + part.len).collect()
-        };
-        Ok(Difference { data: of_kind(false), zeroes: of_kind(true) })
+        Ok(())
     }
 
     /// The bytes of `piece` that lie within the target.
@@ -231,8 +264,45 @@ mod tests {
 
     #[test]
     fn space_is_counted_in_whole_chunks() {
-        let ranges = Ranges::from_iter([CHUNK_BYTES - 1..CHUNK_BYTES + 1, 7..7, 2..9, 0..4]);
-        assert_eq!((ranges.bytes(), ranges.chunk_bytes()), (11, 2 * CHUNK_BYTES));
-        assert_eq!(ranges.common_chunk_bytes(&Ranges::up_to(1)), CHUNK_BYTES);
+        let end = 9 * CHUNK_BYTES + 512;
+        let mut ranges = Ranges::none(end);
+        let empty = 5 * CHUNK_BYTES + 7;
+        for range in [CHUNK_BYTES - 1..CHUNK_BYTES + 1, empty..empty, 2..9, end..u64::MAX] {
+            ranges.add(range);
+        }
+        assert_eq!(ranges.chunk_bytes(), 2 * CHUNK_BYTES);
+        ranges.add(end - 1..u64::MAX);
+        assert_eq!(Vec::from_iter(ranges.iter()), [0..2 * CHUNK_BYTES, 9 * CHUNK_BYTES..end]);
+        assert_eq!(ranges.chunk_bytes(), 3 * CHUNK_BYTES);
+        assert!(ranges.contains(end - 1) && !ranges.contains(end));
+        assert!(Ranges::up_to(end).iter().eq(std::iter::once(0..end)));
+        assert!(Ranges::up_to(0).is_empty() && Ranges::none(end).is_empty());
+    }
+
+    #[test]
+    fn ranges_of_any_length_and_place_come_back() {
+        let end = 192 * CHUNK_BYTES;
+        for (first, count) in (0..192).flat_map(|first| (1..=192 - first).map(move |n| (first, n)))
+        {
+            let range = first * CHUNK_BYTES..(first + count) * CHUNK_BYTES;
+            let mut ranges = Ranges::none(end);
+            ranges.add(range.clone());
+            assert!(ranges.contains(range.start) && !ranges.contains(range.end), "{range:?}");
+            assert_eq!(Vec::from_iter(ranges.iter()), [range]);
+        }
+    }
+
+    #[test]
+    fn scattered_changes_take_one_bit_for_each_chunk() {
+        let chunks = 1 << 16;
+        let mut difference = Difference::none(chunks * CHUNK_BYTES);
+        for chunk in 0..chunks {
+            let zero = chunk % 2 == 0;
+            difference.add(Piece { offset: chunk * CHUNK_BYTES, len: CHUNK_BYTES, zero });
+        }
+        for ranges in [difference.data, difference.zeroes] {
+            assert_eq!(ranges.iter().count() as u64, chunks / 2);
+            assert_eq!(ranges.words.capacity() as u64 * 64, chunks);
+        }
     }
 }

@@ -209,7 +209,7 @@ pub(super) async fn write(
     let copy = async {
         if resumes {
             let comparison = Comparison::new(&copy_state, &source);
-            let recopied = comparison.correct(&Ranges::up_to(from)).await?.bytes();
+            let recopied = comparison.correct(&Ranges::up_to(from)).await?;
             if recopied > 0 {
                 let recopied = human::amount(recopied);
                 progress.info(&format!("recopied {recopied} that had changed in the volume"));

@@ -104,19 +104,20 @@ impl ManagedCluster {
         self.ask(requests::changes(snapshot, since, from)).await
     }
 
-    /// All pages of [`Self::changes`].
-    pub(super) async fn all_changes(
+    /// Passes on the ranges of all pages of [`Self::changes`]. They may not fit into memory.
+    pub(super) async fn each_change(
         &self,
         snapshot: &Snapshot,
         since: Option<&Snapshot>,
-    ) -> Result<Vec<ChangedRange>, Failure> {
-        let (mut ranges, mut next) = (Vec::new(), Some(0));
+        mut found: impl FnMut(ChangedRange),
+    ) -> Result<(), Failure> {
+        let mut next = Some(0);
         while let Some(from) = next {
             let page = self.changes(snapshot, since, from).await?;
-            ranges.extend(page.ranges);
+            page.ranges.into_iter().for_each(&mut found);
             next = page.next;
         }
-        Ok(ranges)
+        Ok(())
     }
 
     /// The snapshot that the NBD server has under this name.

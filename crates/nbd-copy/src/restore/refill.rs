@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use nbd_api::{ChangedRange, RangeKind, Snapshot};
 use nbd_api_client::requests;
+use nbd_model::limits::{CHUNK_BYTES, to_usize};
 
 use super::saved::{Image, SavedVolume};
 use super::volume::Restore;
@@ -86,9 +87,11 @@ impl<'a> Refill<'a> {
             cluster.discard(&left, false).await;
         }
         if let (Some(base), Image::Backup(image)) = (self.intact_base().await?, &self.saved.image) {
-            let changes = cluster.all_changes(&self.present, Some(&base.snapshot)).await?;
-            let is_exact = base.differences.is_empty() && base.snapshot.size == size;
-            if is_exact && may_roll_back && (!changes.is_empty() || self.present.size != size) {
+            ranges = base.differences;
+            let is_exact = ranges.is_empty() && base.snapshot.size == size;
+            let add = |changed| ranges.add(range_of(&changed));
+            cluster.each_change(&self.present, Some(&base.snapshot), add).await?;
+            if is_exact && may_roll_back && (!ranges.is_empty() || self.present.size != size) {
                 if cluster.options.verify {
                     let content = cluster.attach_snapshot(&base.snapshot).await?;
                     verify::require_equal(&source, &content, progress).await?;
@@ -96,9 +99,7 @@ impl<'a> Refill<'a> {
                 return Ok(Some(base.snapshot));
             }
             // The list of changes ends at the volume's size, and the base may have data beyond it.
-            let beyond = self.present.size..base.snapshot.size;
-            let all = changes.iter().map(range_of).chain(base.differences).chain([beyond]);
-            ranges = all.map(|range| range.start..range.end.min(size)).collect();
+            ranges.add(self.present.size..base.snapshot.size);
             source = Endpoint::Backup(image.scattered());
         }
         let steps = self.plan(&source, ranges).await?;
@@ -194,10 +195,15 @@ impl<'a> Refill<'a> {
         if !self.drops_present || !knows_shared {
             return Ok(data.chunk_bytes());
         }
-        let changes = self.restore.cluster.all_changes(&self.present, self.others.last()).await?;
-        let own = changes.iter().filter(|range| range.kind == RangeKind::Data).map(range_of);
-        let changed = Ranges::from_iter(data.iter().chain(zeroes.iter()));
-        Ok(data.chunk_bytes().saturating_sub(changed.common_chunk_bytes(&own.collect())))
+        let mut reused = 0;
+        let count = |own: ChangedRange| {
+            if own.kind == RangeKind::Data {
+                let chunks = range_of(&own).step_by(to_usize(CHUNK_BYTES));
+                reused += chunks.filter(|at| data.contains(*at) || zeroes.contains(*at)).count();
+            }
+        };
+        self.restore.cluster.each_change(&self.present, self.others.last(), count).await?;
+        Ok(data.chunk_bytes().saturating_sub(reused as u64 * CHUNK_BYTES))
     }
 
     async fn require_space(&self, needed: u64) -> Result<(), Failure> {
@@ -223,12 +229,14 @@ impl<'a> Refill<'a> {
 
 /// The most space that writing `ranges` of `source` can need. Reads no data.
 async fn data_bytes(source: &Endpoint, ranges: &Ranges) -> Result<u64, Failure> {
-    let mut data = Vec::new();
+    let mut data = Ranges::none(source.size());
     for range in ranges.iter() {
         let mut planner = Planner::new(source.clone(), range.start, range.end);
         while let Some(piece) = planner.next().await? {
-            data.extend((!piece.zero).then_some(piece.offset..piece.offset + piece.len));
+            if !piece.zero {
+                data.add(piece.offset..piece.offset + piece.len);
+            }
         }
     }
-    Ok(Ranges::from_iter(data).chunk_bytes())
+    Ok(data.chunk_bytes())
 }
