@@ -37,9 +37,23 @@ const LEASE_WAIT: Duration = Duration::from_secs(2);
 /// How long a stopped copy may tidy up in the repository.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
-/// How often a restore may meet an outage. Each attempt waits for some time by itself.
+/// How many outages a restore may meet without writing data between them. Each attempt waits for
+/// some time by itself.
 const ATTEMPTS_MAX: u32 = 4;
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// The outages since a restore has last written data.
+#[derive(Default)]
+struct Outages(u32);
+
+impl Outages {
+    /// Counts the outage of an attempt that has written these many bytes. Only writes are progress,
+    /// because the next attempt reads and compares from the start.
+    fn allow_retry(&mut self, written: u64) -> bool {
+        self.0 = if written > 0 { 1 } else { self.0 + 1 };
+        self.0 < ATTEMPTS_MAX
+    }
+}
 
 /// Why an attempt has failed.
 struct Setback {
@@ -139,13 +153,16 @@ async fn run(
     restore: &Restore,
     progress: &Arc<nbd_copy::Progress>,
 ) -> Option<Outcome> {
-    let mut attempts = 0;
+    let mut outages = Outages::default();
     while !progress.is_cancelled() && repositories::is_suited(api, &restore.repository) {
-        attempts += 1;
+        // An attempt that fails early must not count the writes of the one before.
+        progress.next_copy();
         match attempt(api, restore, progress).await {
             Ok(saved_as) => return Some(Outcome::Done { saved_as }),
             Err(_) if progress.is_cancelled() => {}
-            Err(Setback { cause, is_outage: true, .. }) if attempts < ATTEMPTS_MAX => {
+            Err(Setback { cause, is_outage: true, .. })
+                if outages.allow_retry(progress.transferred()) =>
+            {
                 progress.warn(&format!("{cause}; trying again"));
                 sleep(RETRY_PAUSE).await;
             }
@@ -258,4 +275,20 @@ async fn finish(api: &Api, restore: &Restore, outcome: &Outcome) {
         Event::new("restore_finished", format!("restored the volume from {}", restore.source()))
     };
     api.record_as(Principal::decode(&restore.caller).to_string(), event.of_volume(&restore.volume));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_outages_without_progress_end_a_restore() {
+        let retries = |written: &[u64]| {
+            let mut outages = Outages::default();
+            written.iter().take_while(|bytes| outages.allow_retry(**bytes)).count()
+        };
+        assert_eq!(retries(&[0; 9]), 3);
+        assert_eq!(retries(&[512; 9]), 9);
+        assert_eq!(retries(&[0, 0, 0, 512, 0, 0, 0, 0, 0]), 6);
+    }
 }
