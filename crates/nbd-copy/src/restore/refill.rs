@@ -176,13 +176,33 @@ impl<'a> Refill<'a> {
     async fn plan(&self, source: &Endpoint, ranges: Ranges) -> Result<Vec<Ranges>, Failure> {
         let free = self.writer.confirm().await?.writable.unwrap_or(u64::MAX);
         let is_last_copy = self.drops_present && !self.present.name.starts_with(TEMPORARY);
-        if !is_last_copy && data_bytes(source, &ranges).await? <= free {
+        if !is_last_copy && self.surely_fits(source, &ranges, free).await? {
             return Ok(vec![ranges]);
         }
         let difference = self.comparison(source).find(&ranges).await?;
         self.require_space(self.needed_bytes(&difference).await?).await?;
         // Zeroes come first, because they free space.
         Ok(vec![difference.zeroes, difference.data])
+    }
+
+    /// Whether `ranges` fit even if all their data differs. Reads no data.
+    async fn surely_fits(
+        &self,
+        source: &Endpoint,
+        ranges: &Ranges,
+        free: u64,
+    ) -> Result<bool, Failure> {
+        let mut most = Difference::none(source.size());
+        for range in ranges.iter() {
+            let mut planner = Planner::new(source.clone(), range.start, range.end);
+            while let Some(piece) = planner.next().await? {
+                if !piece.zero {
+                    most.data.add(piece.offset..piece.offset + piece.len);
+                }
+            }
+        }
+        // What an earlier run has written needs no space again.
+        Ok(most.data.chunk_bytes() <= free || self.needed_bytes(&most).await? <= free)
     }
 
     /// Each written chunk needs new space, unless no snapshot shares its present one.
@@ -225,18 +245,4 @@ impl<'a> Refill<'a> {
         }
         Ok(())
     }
-}
-
-/// The most space that writing `ranges` of `source` can need. Reads no data.
-async fn data_bytes(source: &Endpoint, ranges: &Ranges) -> Result<u64, Failure> {
-    let mut data = Ranges::none(source.size());
-    for range in ranges.iter() {
-        let mut planner = Planner::new(source.clone(), range.start, range.end);
-        while let Some(piece) = planner.next().await? {
-            if !piece.zero {
-                data.add(piece.offset..piece.offset + piece.len);
-            }
-        }
-    }
-    Ok(data.chunk_bytes())
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use nbd_testkit::{Cluster, tools};
+use nbd_testkit::{tools, wait_until};
 use serde_json::{Value, json};
 
 use super::{RELEASE, prepare, start};
@@ -252,17 +252,8 @@ mod long {
             Ok(disk) => disk,
             Err(reason) => return tools::skip(file!(), &reason),
         };
-        let mut cluster = Cluster::builder().prepare();
-        let data = format!("--data-dir={}", disk.path().join("data").display());
-        let log =
-            ["--log-bytes-max=16MiB", "--log-segment-bytes=4MiB", "--checkpoint-log-bytes=4MiB"];
-        for flag in log.into_iter().chain(["--space-reserve=4MiB", &data]) {
-            cluster.node_mut().set_argument(flag);
-        }
-        cluster.node_mut().spawn();
-        cluster.wait_until_serving();
         // The data takes more than half of the space.
-        let (chunks, site) = (896, Site::of(cluster));
+        let (chunks, site) = (896, Site::on(&disk));
         let site = prepare(site, chunks);
         let content = || super::super::exits(site.command("export db - --quiet"), 0);
         let (_, backup) = (site.report("backup r db"), content());
@@ -291,5 +282,34 @@ mod long {
         site.api.delete_volume("clone");
         site.run("restore r --overwrite --discard-current", 0, "");
         assert!(content() == backup);
+    }
+
+    #[test]
+    fn a_resumed_restore_that_fits_compares_only_once() {
+        let disk = match SmallDisk::mount(128 << 20) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let (chunks, original, site) = (896, start(896), Site::on(&disk));
+        let (_, backup) = original.back_up();
+        let repository = original.cluster.directory().join("r");
+        let key = original.cluster.directory().join("key");
+        let line = format!("restore {} --key-file {}", repository.display(), key.display());
+        // The first run stops after so much data that all data no longer fits beside it.
+        let (pack, size) = (original.pack(), chunks * CHUNK);
+        let intact = fs::read(&pack).unwrap();
+        fs::write(&pack, [&intact[..intact.len() - 1], &[!intact[intact.len() - 1]]].concat())
+            .unwrap();
+        site.run(&line, 1, "stays unfinished");
+        fs::write(&pack, intact).unwrap();
+        wait_until("less free space", || {
+            site.api.get("/volumes/db")["writable"].as_u64().is_some_and(|free| free < size)
+        });
+        let read = || site.cluster.front().metric("nbd_request_bytes_total{op=\"read\"}").unwrap();
+        let before = read();
+        site.run(&line, 0, "restored 1 volume");
+        let compared = read() - before;
+        assert!(compared < (size + CHUNK) as f64, "{compared} bytes were compared");
+        assert!(site.read("ro") == backup);
     }
 }

@@ -8,6 +8,7 @@ use nbd_testkit::{Cluster, Snapshots, nbdctl, wait_until};
 use serde_json::{Value, json};
 
 use crate::support::gate::Gate;
+use crate::support::small_disk::SmallDisk;
 use crate::up::support::exits;
 
 pub(crate) const CHUNK: u64 = 64 << 10;
@@ -40,6 +41,20 @@ pub(crate) fn mirrored_with(has_fill: bool) -> (Site, Site) {
 impl Site {
     pub(crate) fn start() -> Self {
         Self::of(Cluster::start())
+    }
+
+    /// A site whose node has its data on `disk`.
+    pub(crate) fn on(disk: &SmallDisk) -> Self {
+        let mut cluster = Cluster::builder().prepare();
+        let data = format!("--data-dir={}", disk.path().join("data").display());
+        let log =
+            ["--log-bytes-max=16MiB", "--log-segment-bytes=4MiB", "--checkpoint-log-bytes=4MiB"];
+        for flag in log.into_iter().chain(["--space-reserve=4MiB", &data]) {
+            cluster.node_mut().set_argument(flag);
+        }
+        cluster.node_mut().spawn();
+        cluster.wait_until_serving();
+        Self::of(cluster)
     }
 
     pub(crate) fn of(cluster: Cluster) -> Self {
