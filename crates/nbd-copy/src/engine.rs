@@ -369,26 +369,20 @@ impl RangeCopy {
         }
     }
 
-    /// Starts all pieces of `planner`. Its range must not overlap an earlier one.
-    pub(super) async fn add(&mut self, mut planner: Planner) -> Result<()> {
-        while let Some(piece) = planner.next().await? {
-            let permit = self.copy_state.reserve(piece.cost()).await;
-            while let Some(result) = self.tasks.try_join_next() {
-                result.context("copy")??;
-            }
-            // No journal takes the samples away.
-            lock(&self.copy_state.samples).clear();
-            self.tasks.spawn(Arc::clone(&self.copy_state).copy(
-                planner.source.clone(),
-                piece,
-                permit,
-            ));
+    /// Starts one piece, which must not overlap an earlier one.
+    pub(super) async fn start(&mut self, source: &Endpoint, piece: Piece) -> Result<()> {
+        let permit = self.copy_state.reserve(piece.cost()).await;
+        while let Some(result) = self.tasks.try_join_next() {
+            result.context("copy")??;
         }
+        // No journal takes the samples away.
+        lock(&self.copy_state.samples).clear();
+        self.tasks.spawn(Arc::clone(&self.copy_state).copy(source.clone(), piece, permit));
         Ok(())
     }
 
-    /// Waits for all pieces, and syncs the target.
-    pub(super) async fn finish(mut self) -> Result<()> {
+    /// Waits for all started pieces, and syncs the target.
+    pub(super) async fn finish(&mut self) -> Result<()> {
         while let Some(result) = self.tasks.join_next().await {
             result.context("copy")??;
         }
@@ -404,7 +398,10 @@ pub(super) async fn copy_all(
 ) -> Result<()> {
     let mut copy = RangeCopy::new(target.clone(), Arc::clone(progress));
     progress.begin(target.size(), 0);
-    copy.add(Planner::new(source.clone(), 0, target.size())).await?;
+    let mut planner = Planner::new(source.clone(), 0, target.size());
+    while let Some(piece) = planner.next().await? {
+        copy.start(source, piece).await?;
+    }
     copy.finish().await
 }
 

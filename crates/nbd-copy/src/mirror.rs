@@ -5,11 +5,13 @@
 //! - `writer`: takes the standby from the previous round.
 //! - `round`: the steps of one round.
 //! - `changes`: copies and compares changed ranges.
+//! - `part`: lets a later round continue an interrupted one.
 //!
 //! [`crate::standby`] reads the fill and the labels, which are all the state of a mirror.
 
 mod changes;
 mod pair;
+mod part;
 mod round;
 mod site;
 mod writer;

@@ -15,7 +15,8 @@ use nbd_api::{
 /// separated by spaces.
 pub(crate) const ROUND_LABEL: &str = "cinderblock/mirror-round";
 
-/// On a complete snapshot: the id of the equal snapshot in the other cluster.
+/// On a complete snapshot: the id of the equal snapshot in the other cluster. On a part of a round:
+/// the id of the snapshot whose beginning it has.
 pub(crate) const ORIGIN_LABEL: &str = "cinderblock/mirror-origin";
 
 /// Stands for the first branch of a new volume, whose id is not known before its creation.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use nbd_api::{ChangedRange, FillKind, RangeKind, Snapshot};
 
+use super::part::Parts;
 use super::site::Site;
 use crate::claim;
 use crate::endpoint::{Endpoint, Region};
@@ -20,6 +21,8 @@ pub(super) struct ChangeList<'a> {
     site: &'a Site<'a>,
     snapshot: &'a Snapshot,
     since: Option<&'a Snapshot>,
+    /// Takes the place of `since` below an offset.
+    part: Option<(&'a Snapshot, u64)>,
     page: VecDeque<ChangedRange>,
     next: Option<u64>,
 }
@@ -30,7 +33,28 @@ impl<'a> ChangeList<'a> {
         snapshot: &'a Snapshot,
         since: Option<&'a Snapshot>,
     ) -> Self {
-        Self { site, snapshot, since, page: VecDeque::new(), next: Some(0) }
+        Self { site, snapshot, since, part: None, page: VecDeque::new(), next: Some(0) }
+    }
+
+    /// Lists the changes below an offset since another snapshot.
+    pub(super) fn with_part(self, part: Option<(&'a Snapshot, u64)>) -> Self {
+        Self { part, ..self }
+    }
+
+    async fn fetch(&mut self, from: u64) -> Result<(), Failure> {
+        let part = self.part.filter(|(_, end)| from < *end);
+        let since = part.map(|(snapshot, _)| snapshot).or(self.since);
+        let mut page = self.site.cluster.changes(self.snapshot, since, from).await?;
+        if let Some((_, end)) = part.filter(|(_, end)| *end < self.snapshot.size) {
+            page.ranges.retain_mut(|range| {
+                range.length = range.length.min(end.saturating_sub(range.offset));
+                range.length > 0
+            });
+            page.next = Some(page.next.map_or(end, |next| next.min(end)));
+        }
+        self.page.extend(page.ranges);
+        self.next = page.next;
+        Ok(())
     }
 
     /// The change at `offset`, if there is one, and the offset up to which this answer holds.
@@ -45,17 +69,14 @@ impl<'a> ChangeList<'a> {
                 (None, None) => return Ok((None, u64::MAX)),
                 (None, Some(from)) => from,
             };
-            let page = self.site.cluster.changes(self.snapshot, self.since, from).await?;
-            (self.page, self.next) = (page.ranges.into(), page.next);
+            self.fetch(from).await?;
         }
     }
 
     /// Fetches further pages. Returns whether the list no longer needs its snapshots.
     async fn read_ahead(&mut self) -> Result<bool, Failure> {
         while let Some(from) = self.next.filter(|_| self.page.len() < READ_AHEAD_MAX) {
-            let page = self.site.cluster.changes(self.snapshot, self.since, from).await?;
-            self.page.extend(page.ranges);
-            self.next = page.next;
+            self.fetch(from).await?;
         }
         Ok(self.next.is_none())
     }
@@ -105,6 +126,7 @@ pub(super) async fn copy(
     mut of_standby: ChangeList<'_>,
     target: &Endpoint,
     temporary: &mut Vec<Snapshot>,
+    parts: &mut Parts<'_>,
 ) -> Result<(), Failure> {
     let (cluster, size) = (of_source.site.cluster, of_source.snapshot.size);
     let source = cluster.attach_snapshot(of_source.snapshot).await?;
@@ -123,14 +145,21 @@ pub(super) async fn copy(
         let (at_source, source_end) = of_source.at(offset).await?;
         let (at_standby, standby_end) = of_standby.at(offset).await?;
         let end = source_end.min(standby_end).min(size);
-        match (at_source, at_standby) {
-            (None, None) => cluster.progress.advance(end - offset),
-            (Some(kind), _) => copy.add(known(&source, offset, end, kind)).await?,
+        let mut planner = match (at_source, at_standby) {
+            (None, None) => {
+                cluster.progress.advance(end - offset);
+                Planner::new(source.clone(), end, end)
+            }
+            (Some(kind), _) => known(&source, offset, end, kind),
             // To ask for the holes of a short range takes longer than to read them.
             (None, Some(_)) if end - offset <= PIECE => {
-                copy.add(known(&source, offset, end, RangeKind::Data)).await?;
+                known(&source, offset, end, RangeKind::Data)
             }
-            (None, Some(_)) => copy.add(Planner::new(source.clone(), offset, end)).await?,
+            (None, Some(_)) => Planner::new(source.clone(), offset, end),
+        };
+        while let Some(piece) = planner.next().await? {
+            parts.reach(piece.offset, &mut copy).await?;
+            copy.start(&source, piece).await?;
         }
         offset = end;
     }

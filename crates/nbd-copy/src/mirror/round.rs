@@ -13,9 +13,11 @@ use nbd_model::snapshot::KEEP_LABEL;
 
 use super::changes::{self, ChangeList};
 use super::pair::{Mirror, Pair, RoundError, check_source, overwrite_hint};
+use super::part::{Part, Parts};
 use super::site::are_equal;
 use super::writer::{self, Content};
 use crate::failure::Failure;
+use crate::failure::FailureKind::Other;
 use crate::human;
 use crate::snapshots::unique_name;
 use crate::standby::{
@@ -97,14 +99,20 @@ impl Round<'_> {
             Some((at_source.iter().find(|it| source.owns(it) && are_equal(it, ours))?, ours))
         });
         let (source_base, standby_base) = base.unzip();
+        let newer = at_standby.iter().rev().take_while(|it| Some(*it) != standby_base);
+        let part = newer.filter(|it| standby.owns(it)).find_map(|ours| {
+            at_source.iter().filter(|it| source.owns(it)).find_map(|it| Part::of(it, ours))
+        });
+        let (source_part, standby_part) = part.map(|it| (it.original, it.copy)).unzip();
         let is_needed = |it: &&Snapshot| content_time(it).is_some() || Some(*it) == standby_base;
         // The deletion of a parent starts a flatten, which must not delay the end of a failback.
         let parent = source.details().await?.parent.filter(|_| self.mirror.may_overwrite());
         let may_go = |it: &&Snapshot| parent.as_ref().is_none_or(|parent| parent.id != it.id);
         // Rounds that fail again and again must not reach the limit of snapshots.
-        let unused = at_source.iter().filter(|it| Some(*it) != source_base);
+        let unused = at_source.iter().filter(|it| ![source_base, source_part].contains(&Some(it)));
         source.delete(unused.filter(may_go).collect()).await;
-        standby.delete(at_standby.iter().filter(|it| !is_needed(it)).collect()).await;
+        let unused = at_standby.iter().filter(|it| !is_needed(it) && Some(*it) != standby_part);
+        standby.delete(unused.collect()).await;
 
         let mut current = self.take_temporary(&unique_name("mirror-check")).await?;
         let complete = newest_complete(&at_standby);
@@ -122,7 +130,10 @@ impl Round<'_> {
         let round =
             last_round(&volume, &at_standby).filter(|_| source_of(&volume) == Some(identity));
         let has_fill = self.open(&volume, round).await?;
-        if base.is_none() {
+        if let Some(Part { end, .. }) = part {
+            let end = human::amount(end);
+            source.cluster.progress.info(&format!("continuing an interrupted round at {end}"));
+        } else if base.is_none() {
             source.cluster.progress.info("the clusters share no snapshot: copying all data");
         }
 
@@ -133,15 +144,25 @@ impl Round<'_> {
             // The changes of a snapshot end at its size, and the base may have data beyond that.
             current = self.take_temporary(&unique_name("mirror-check")).await?;
         }
-        let of_source = ChangeList::new(source, &snapshot, source_base);
-        let of_standby = ChangeList::new(standby, &current, standby_base);
-        changes::copy(of_source, of_standby, &self.writer.endpoint, self.temporary).await?;
+        let of_source = ChangeList::new(source, &snapshot, source_base)
+            .with_part(part.map(|it| (it.original, it.end)));
+        let of_standby = ChangeList::new(standby, &current, standby_base)
+            .with_part(part.map(|it| (it.copy, it.end)));
+        let (target, temporary) = (&self.writer.endpoint, &mut *self.temporary);
+        let mut parts = Parts::new(standby, &self.writer, &snapshot, part);
+        let copied = changes::copy(of_source, of_standby, target, temporary, &mut parts).await;
+        let newest_part = parts.newest;
+        // A part keeps overwritten chunks, so a full disk could otherwise stay full for good.
+        if copied.as_ref().is_err_and(|failure| failure.kind() == Other) {
+            self.temporary.extend(newest_part.clone());
+        }
+        copied?;
 
         self.writer.clear_unfinished_description().await?;
         let time = self.close(&snapshot, has_fill).await?;
-        standby.delete(at_standby.iter().filter(is_needed).collect()).await;
+        standby.delete(at_standby.iter().filter(is_needed).chain(&newest_part).collect()).await;
         source.label(&[(LAST_MIRROR_LABEL, Some(&time.to_string()))]).await?;
-        source.delete(Vec::from_iter(source_base.filter(may_go))).await;
+        source.delete(source_base.into_iter().chain(source_part).filter(may_go).collect()).await;
         Ok(Report { snapshot, time, base: source_base.map(|it| it.name.clone()), saved_as })
     }
 

@@ -1,0 +1,103 @@
+//! Lets a later round continue an interrupted one.
+//!
+//! A *part* is a snapshot of the standby that equals a snapshot of the source up to an offset. A
+//! later round uses these two as its base below that offset. Snapshots never change, so that holds
+//! whatever has happened to either volume since. A part is never complete, and an earlier release
+//! deletes it like any other leftover.
+
+use std::time::{Duration, Instant};
+
+use nbd_api::Snapshot;
+use nbd_model::limits::CHUNK_BYTES;
+
+use super::site::Site;
+use crate::engine::RangeCopy;
+use crate::failure::Failure;
+use crate::failure::FailureKind::Conflict;
+use crate::standby::ORIGIN_LABEL;
+use crate::writer::Writer;
+
+/// The least and the greatest time between two parts.
+const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// Two snapshots that are equal below `end`.
+#[derive(Clone, Copy)]
+pub(super) struct Part<'a> {
+    pub(super) original: &'a Snapshot,
+    pub(super) copy: &'a Snapshot,
+    pub(super) end: u64,
+}
+
+impl<'a> Part<'a> {
+    /// The name of `copy` says how far it goes, and its label says that its round has confirmed it.
+    pub(super) fn of(original: &'a Snapshot, copy: &'a Snapshot) -> Option<Self> {
+        let end: u64 = copy.name.strip_prefix(&original.name)?.strip_prefix('-')?.parse().ok()?;
+        let is_confirmed = copy.labels.get(ORIGIN_LABEL) == Some(&original.id);
+        (is_confirmed && end.is_multiple_of(CHUNK_BYTES)).then_some(Self { original, copy, end })
+    }
+}
+
+/// Takes the parts of one round, and keeps only the newest.
+pub(super) struct Parts<'a> {
+    standby: &'a Site<'a>,
+    writer: &'a Writer<'a>,
+    original: &'a Snapshot,
+    pub(super) newest: Option<Snapshot>,
+    /// The end of `newest`.
+    end: u64,
+    tried_at: Instant,
+}
+
+impl<'a> Parts<'a> {
+    pub(super) fn new(
+        standby: &'a Site<'a>,
+        writer: &'a Writer<'a>,
+        original: &'a Snapshot,
+        earlier: Option<Part<'_>>,
+    ) -> Self {
+        let (newest, end) = earlier.map(|part| (part.copy.clone(), part.end)).unzip();
+        Self { standby, writer, original, newest, end: end.unwrap_or(0), tried_at: Instant::now() }
+    }
+
+    /// Takes a part if one is due. `copy` must have started all pieces below `offset`.
+    pub(super) async fn reach(&mut self, offset: u64, copy: &mut RangeCopy) -> Result<(), Failure> {
+        let (cluster, end) = (self.standby.cluster, offset - offset % CHUNK_BYTES);
+        // A round that gives up sooner is interrupted more often.
+        let interval = cluster.options.retry_for.clamp(INTERVAL.0, INTERVAL.1);
+        // Below its end, the round still lists the changes since the earlier part.
+        if end <= self.end || self.tried_at.elapsed() < interval {
+            return Ok(());
+        }
+        copy.finish().await?;
+        // The round can complete without a part, for example at the limit of snapshots.
+        if let Err(failure) = self.take(end).await {
+            let why = failure.without_notes();
+            cluster.progress.warn(&format!("warning: cannot record the round's progress: {why}"));
+        }
+        self.tried_at = Instant::now();
+        Ok(())
+    }
+
+    async fn take(&mut self, end: u64) -> Result<(), Failure> {
+        let taken = self.standby.take(&format!("{}-{end}", self.original.name)).await?;
+        let confirmed = self.confirm(&taken).await;
+        let needless = if confirmed.is_ok() {
+            self.end = end;
+            self.newest.replace(taken)
+        } else {
+            Some(taken)
+        };
+        self.standby.delete(needless.iter().collect()).await;
+        confirmed
+    }
+
+    /// Labels a snapshot, if it has the writes of this round and of nobody else.
+    async fn confirm(&self, taken: &Snapshot) -> Result<(), Failure> {
+        self.writer.confirm().await?;
+        if taken.size != self.original.size {
+            return Err(Failure::new(Conflict, "the standby was resized during the round"));
+        }
+        let labels = [(ORIGIN_LABEL.to_owned(), Some(self.original.id.clone()))];
+        self.standby.cluster.label_snapshot(taken, labels.into()).await.map(drop)
+    }
+}
