@@ -93,9 +93,19 @@ impl Journal {
     /// began as a copy of `base`.
     pub fn merge(&mut self, base: &Self, own: &Self) {
         let before = self.revision;
-        for entry in own.entries.iter().filter(|it| it.revision > base.revision && !it.has_ended) {
-            if !self.open().any(|open| open.id == entry.problem.id) {
+        for entry in own.entries.iter().filter(|it| it.revision > base.revision) {
+            let known = self.entries.iter().find(|it| it.problem.id == entry.problem.id);
+            let is_untold = || own.receivers.values().any(|told| told.revision < entry.revision);
+            // The tracker ends an open problem again. No tracker knows one that is missing here.
+            let is_needed = match known {
+                Some(known) if !known.has_ended => false,
+                Some(known) if entry.has_ended && known.revision > base.revision => false,
+                _ => !entry.has_ended || is_untold(),
+            };
+            if is_needed {
                 self.begin(entry.problem.clone(), entry.first_reported);
+                let ended = Vec::from_iter(entry.has_ended.then(|| entry.problem.id.clone()));
+                self.apply(&Changes { begun: Vec::new(), ended }, entry.first_reported);
             }
         }
         for (name, told) in &mut self.receivers {

@@ -130,6 +130,22 @@ fn another_sender_reports_the_end_of_an_outage() {
     other.sends(60, &warns(&[]), &[Resolved]);
 }
 
+// Bug: an end was never sent if the leader returned between its record and its message.
+#[test]
+fn an_end_that_was_not_sent_outlasts_the_merge() {
+    for is_sent in [false, true] {
+        let (mut alone, mut other) = (Sender::new(), Sender::new());
+        let base = alone.journal.clone();
+        alone.sends(60, &health("down", &["a", "b"], &[]), &[Problem]);
+        alone.error = (!is_sent).then(|| "refused".to_owned());
+        alone.run(60, &warns(&[]));
+        for expected in [if is_sent { &[][..] } else { &[Resolved] }, &[]] {
+            other.journal.merge(&base, &alone.journal);
+            other.sends(60, &warns(&[]), expected);
+        }
+    }
+}
+
 #[test]
 fn repeated_heartbeats_and_failures_change_nothing() {
     let mut journal = Sender::new().journal;
