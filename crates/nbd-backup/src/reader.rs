@@ -132,15 +132,28 @@ impl Reader {
     /// The store fails.
     pub async fn differences(&self, other: &Self) -> Result<Vec<Range<u64>>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
+        let add = |bytes: Range<u64>| match ranges.last_mut() {
+            Some(last) if bytes.start <= last.end => last.end = bytes.end,
+            _ => ranges.push(bytes),
+        };
+        self.each_difference(other, add).await?;
+        Ok(ranges)
+    }
+
+    /// Like [`Self::differences`], but keeps no list. A range can touch or repeat the one before.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn each_difference(
+        &self,
+        other: &Self,
+        mut found: impl FnMut(Range<u64>),
+    ) -> Result<()> {
         if self.manifest == other.manifest {
-            return Ok(ranges);
+            return Ok(());
         }
         let mut add = |chunks: Range<u64>| {
-            let bytes = chunks.start * CHUNK_BYTES..self.size.min(chunks.end * CHUNK_BYTES);
-            match ranges.last_mut() {
-                Some(last) if bytes.start <= last.end => last.end = bytes.end,
-                _ => ranges.push(bytes),
-            }
+            found(chunks.start * CHUNK_BYTES..self.size.min(chunks.end * CHUNK_BYTES));
         };
         let mut rest = self.chunks(0, self.size)?;
         while let Some(ours) = self.look_up(&mut rest, PAGES_AHEAD_MAX - 1).await? {
@@ -156,7 +169,7 @@ impl Reader {
                 sets[0].symmetric_difference(&sets[1]).for_each(|(it, _)| add(*it..it + 1));
             }
         }
-        Ok(ranges)
+        Ok(())
     }
 
     /// Fills the whole `buffer` with the bytes at `offset`.

@@ -110,9 +110,8 @@ impl BackupImage {
         let bases = others.iter().filter_map(|other| Some((other, source_of(other)?)));
         let nearest = bases.min_by_key(|(other, _)| other.sequence.abs_diff(backup.sequence));
         let Some((other, snapshot)) = nearest else { return Ok(None) };
-        for range in self.reader.differences(&repository.reader(other)).await? {
-            differences.add(range);
-        }
+        let other = repository.reader(other);
+        self.reader.each_difference(&other, |range| differences.add(range)).await?;
         Ok(Some(Base { snapshot: snapshot.clone(), differences }))
     }
 
