@@ -8,7 +8,7 @@
 use std::time::{Duration, Instant};
 
 use nbd_api::Snapshot;
-use nbd_model::limits::CHUNK_BYTES;
+use nbd_model::limits::{CHUNK_BYTES, SNAPSHOTS_PER_VOLUME_MAX};
 
 use super::site::Site;
 use crate::engine::RangeCopy;
@@ -19,6 +19,18 @@ use crate::writer::Writer;
 
 /// The least and the greatest time between two parts.
 const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// The free snapshots that each volume needs, so that parts never take the last one of a round.
+const FREE_SNAPSHOTS_MIN: usize = 4;
+
+/// The free space that a part needs, as a multiple of the data of the last interval. It keeps the
+/// chunks that the next interval overwrites, until some time after its deletion.
+const FREE_INTERVALS_MIN: u64 = 4;
+
+/// Whether volumes with these snapshots can afford parts.
+pub(super) fn have_room(lists: [&[Snapshot]; 2]) -> bool {
+    lists.iter().all(|list| list.len() + FREE_SNAPSHOTS_MIN <= SNAPSHOTS_PER_VOLUME_MAX)
+}
 
 /// Two snapshots that are equal below `end`.
 #[derive(Clone, Copy)]
@@ -45,7 +57,9 @@ pub(super) struct Parts<'a> {
     pub(super) newest: Option<Snapshot>,
     /// The end of `newest`.
     end: u64,
-    tried_at: Instant,
+    /// The time of the last attempt, and the bytes that the round had transferred by then. `None`
+    /// if the round takes no parts.
+    tried: Option<(Instant, u64)>,
 }
 
 impl<'a> Parts<'a> {
@@ -54,9 +68,11 @@ impl<'a> Parts<'a> {
         writer: &'a Writer<'a>,
         original: &'a Snapshot,
         earlier: Option<Part<'_>>,
+        have_room: bool,
     ) -> Self {
         let (newest, end) = earlier.map(|part| (part.copy.clone(), part.end)).unzip();
-        Self { standby, writer, original, newest, end: end.unwrap_or(0), tried_at: Instant::now() }
+        let tried = have_room.then(|| (Instant::now(), standby.cluster.progress.transferred()));
+        Self { standby, writer, original, newest, end: end.unwrap_or(0), tried }
     }
 
     /// Takes a part if one is due. `copy` must have started all pieces below `offset`.
@@ -65,20 +81,29 @@ impl<'a> Parts<'a> {
         // A round that gives up sooner is interrupted more often.
         let interval = cluster.options.retry_for.clamp(INTERVAL.0, INTERVAL.1);
         // Below its end, the round still lists the changes since the earlier part.
-        if end <= self.end || self.tried_at.elapsed() < interval {
-            return Ok(());
-        }
+        let is_due = |(at, _): &(Instant, u64)| end > self.end && at.elapsed() >= interval;
+        let Some((tried_at, before)) = self.tried.filter(is_due) else { return Ok(()) };
         copy.finish().await?;
-        // The round can complete without a part, for example at the limit of snapshots.
-        if let Err(failure) = self.take(end).await {
+        let transferred = cluster.progress.transferred();
+        let intervals = (tried_at.elapsed().as_secs() / interval.as_secs()).max(1);
+        // The round can complete without a part.
+        if let Err(failure) = self.take(end, transferred.saturating_sub(before) / intervals).await {
             let why = failure.without_notes();
             cluster.progress.warn(&format!("warning: cannot record the round's progress: {why}"));
         }
-        self.tried_at = Instant::now();
+        self.tried = Some((Instant::now(), transferred));
         Ok(())
     }
 
-    async fn take(&mut self, end: u64) -> Result<(), Failure> {
+    /// `recent` is the data of one interval.
+    async fn take(&mut self, end: u64, recent: u64) -> Result<(), Failure> {
+        let free = self.standby.details().await?.writable;
+        if free.is_some_and(|free| free < FREE_INTERVALS_MIN * recent) {
+            // Without any part, a repeated round overwrites its data in place.
+            let older = self.newest.take();
+            self.standby.delete(older.iter().collect()).await;
+            return Err(Failure::new(Conflict, "the standby's disks are almost full"));
+        }
         let taken = self.standby.take(&format!("{}-{end}", self.original.name)).await?;
         let confirmed = self.confirm(&taken).await;
         let needless = if confirmed.is_ok() {

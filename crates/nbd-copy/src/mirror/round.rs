@@ -13,7 +13,7 @@ use nbd_model::snapshot::KEEP_LABEL;
 
 use super::changes::{self, ChangeList};
 use super::pair::{Mirror, Pair, RoundError, check_source, overwrite_hint};
-use super::part::{Part, Parts};
+use super::part::{self, Part, Parts};
 use super::site::are_equal;
 use super::writer::{self, Content};
 use crate::failure::Failure;
@@ -100,7 +100,8 @@ impl Round<'_> {
         });
         let (source_base, standby_base) = base.unzip();
         let newer = at_standby.iter().rev().take_while(|it| Some(*it) != standby_base);
-        let part = newer.filter(|it| standby.owns(it)).find_map(|ours| {
+        let have_room = part::have_room([&at_source, &at_standby]);
+        let part = newer.filter(|it| have_room && standby.owns(it)).find_map(|ours| {
             at_source.iter().filter(|it| source.owns(it)).find_map(|it| Part::of(it, ours))
         });
         let (source_part, standby_part) = part.map(|it| (it.original, it.copy)).unzip();
@@ -149,7 +150,7 @@ impl Round<'_> {
         let of_standby = ChangeList::new(standby, &current, standby_base)
             .with_part(part.map(|it| (it.copy, it.end)));
         let (target, temporary) = (&self.writer.endpoint, &mut *self.temporary);
-        let mut parts = Parts::new(standby, &self.writer, &snapshot, part);
+        let mut parts = Parts::new(standby, &self.writer, &snapshot, part, have_room);
         let copied = changes::copy(of_source, of_standby, target, temporary, &mut parts).await;
         let newest_part = parts.newest;
         // A part keeps overwritten chunks, so a full disk could otherwise stay full for good.

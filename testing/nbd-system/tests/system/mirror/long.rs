@@ -194,17 +194,29 @@ fn a_part_is_no_round_but_outlasts_resizes_and_a_promotion() {
 
 #[test]
 fn a_full_disk_keeps_no_part() {
-    let disk = match SmallDisk::mount(128 << 20) {
+    // The first part needs free space for four times its data.
+    let disk = match SmallDisk::mount(4 * LARGE) {
         Ok(disk) => disk,
         Err(reason) => return tools::skip(file!(), &reason),
     };
     let (a, b) = (Site::start(), Site::on(&disk));
-    a.api.create_volume("db", 3 * LARGE);
+    a.api.create_volume("db", 4 * LARGE);
     scribble(&a, 1);
     interrupt(&a, &b);
-    a.write(&Vec::from_iter(0..3 * LARGE / CHUNK), 2);
+    a.write(&Vec::from_iter(0..4 * LARGE / CHUNK), 2);
     assert!(exits(&mut a.mirror(&b, &[]), 1).1.contains("out of disk space"));
     assert!(b.snapshots().is_empty(), "{:?}", b.snapshots());
+}
+
+// Bug: a part took the last free snapshot, and no later round could end.
+#[test]
+fn a_standby_with_one_free_snapshot_gets_no_part() {
+    let (a, b) = large_source(true);
+    a.round(&b, &[]);
+    (0..254).for_each(|number| _ = b.api.create("db", &format!("own-{number}")));
+    scribble(&a, 2);
+    exits(&mut slow_round(&a, &b), 0);
+    assert!(b.read("ro") == a.read("ro"));
 }
 
 #[test]
