@@ -67,15 +67,25 @@ fn one_request_clears_terabytes_exactly() {
 }
 
 mod long {
+    use nbd_testkit::tools;
+
     use super::*;
+    use crate::support::small_disk::SmallDisk;
 
     // Bug: one checkpoint removed all chunks that a shrink had cut off.
     #[test]
     fn a_shrink_waits_for_checkpoints_between_its_steps() {
-        let mut cluster = Cluster::builder().start();
+        // Allocated zeroes take space in the image's file system, but not on the host.
+        let disk = match SmallDisk::mount(16 * GIB) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let mut cluster = Cluster::builder().prepare();
+        let data = format!("--data-dir={}", disk.path().join("data").display());
+        cluster.node_mut().set_argument(&data);
+        cluster.node_mut().spawn();
         cluster.wait_until_serving();
         let (mut client, api) = (huge_volume(&cluster), Snapshots::of(&cluster));
-        // Allocated zeroes take disk space, but nothing is written.
         (0..9).for_each(|at| client.write_zeroes(at * GIB, GIB, true).unwrap());
         client.write(0, &[1; 8192]).unwrap();
         client.write(SIZE - 4096, &[1; 4096]).unwrap();
