@@ -5,6 +5,7 @@
 
 mod small_writes;
 
+use std::ops::Range;
 use std::panic::resume_unwind;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
@@ -16,7 +17,7 @@ use nbd_testkit::{Cluster, ConnectOptions, NbdClient, Snapshots, wait_until};
 
 use crate::Paths;
 use crate::bounds::Bound;
-use crate::counters::Disk;
+use crate::counters::{Disk, bytes_written_by};
 use crate::programs::Programs;
 use crate::server::CLUSTER;
 use crate::side_by_side::{SideBySide, in_turn};
@@ -42,8 +43,13 @@ const CHANGED_BLOCKS: u64 = 100;
 /// The kernel counts CPU time in steps of 10 ms, so one comparison is too short.
 const COMPARISONS: u32 = 5;
 
-const ROWS: [(&str, Option<Bound>); 8] = [
+/// Trims of this much unwritten space cause about 30 checkpoints, which have no data to flush.
+const EMPTY_BYTES: u64 = 512 * GIB;
+
+const ROWS: [(&str, Option<Bound>); 13] = [
     ("longest pause in another shard, trim of half the data, s", Some(Bound::AtMost(0.5))),
+    ("the same, flatten of a clone, s", Some(Bound::AtMost(0.5))),
+    ("the same, deletion of a snapshot that preserves half, s", Some(Bound::AtMost(0.5))),
     ("the same, deletion of the other half, s", Some(Bound::AtMost(0.5))),
     ("the same, rollback, s", Some(Bound::AtMost(0.5))),
     ("time until the node is idle after the rollback, s", None),
@@ -51,6 +57,9 @@ const ROWS: [(&str, Option<Bound>); 8] = [
     ("CPU time before the first chunk of a resync, ms", None),
     ("CPU time of a start after a kill, ms", None),
     ("memory of the node before the kill, MiB", None),
+    ("the same after the start, MiB", None),
+    ("written by a checkpoint without data, KiB", None),
+    ("written by the idle node in 10 s, KiB", Some(Bound::AtMost(0.0))),
 ];
 
 #[derive(Debug, clap::Args)]
@@ -74,7 +83,8 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     if let Some(data) = args.small_writes {
         return small_writes::run(data, args.rounds, &programs);
     }
-    let free = Disk::of(&paths.dir)?.free_bytes()?;
+    // A snapshot and a clone need space besides the volume.
+    let free = Disk::of(&paths.dir)?.free_bytes()? / 2;
     for size in &args.sizes {
         ensure!(size.bytes() > 0 && size.bytes().is_multiple_of(GIB), "{size} is no whole GiB");
         ensure!(size.bytes() < free, "{size} does not fit: put --dir on XFS in a sparse image");
@@ -96,6 +106,12 @@ fn measure(size: u64, paths: &Paths) -> Result<[f64; ROWS.len()]> {
     let trim = node.longest_pause_during(move || {
         Ok((0..size / 2).step_by(1 << 29).try_for_each(|offset| client.trim(offset, 1 << 29))?)
     })?;
+    let base = node.api.create(&first, "base");
+    let flatten = node.longest_pause_of_flatten(&format!("{first}@base"))?;
+    node.overwrite(&first, size / 2..size)?;
+    node.api.delete(&base);
+    let snapshot_deletion = node.longest_pause()?;
+    node.wait_until_idle();
     node.api.delete_volume(&first);
     let deletion = node.longest_pause()?;
     node.wait_until_idle();
@@ -112,11 +128,12 @@ fn measure(size: u64, paths: &Paths) -> Result<[f64; ROWS.len()]> {
     (0..COMPARISONS).try_for_each(|_| node.compare(&new, &old))?;
     let comparison = (node.cpu_ms() - before) / f64::from(COMPARISONS);
 
-    let memory = node.cluster.node().rss_bytes() as f64 / f64::from(1 << 20);
+    let (checkpoint, idle) = (node.kib_of_empty_checkpoint()?, node.kib_while_idle()?);
+    let memory = node.memory_mib();
     node.cluster.node_mut().kill_9();
     node.cluster.node_mut().start();
     node.cluster.wait_until_serving();
-    let start = node.cpu_ms();
+    let (start, memory_at_start) = (node.cpu_ms(), node.memory_mib());
 
     wait_until("the control API to reach the node", || {
         node.api.control().get(&format!("/api/v1/volumes/{second}")).status == 200
@@ -132,7 +149,22 @@ fn measure(size: u64, paths: &Paths) -> Result<[f64; ROWS.len()]> {
     wait_until("the first chunk of the resync", || {
         node.cluster.at(joined).metric("resync_chunks_total") > Some(0.0)
     });
-    Ok([trim, deletion, rollback, busy, comparison, node.cpu_ms() - before, start, memory])
+    let resync = node.cpu_ms() - before;
+    Ok([
+        trim,
+        flatten,
+        snapshot_deletion,
+        deletion,
+        rollback,
+        busy,
+        comparison,
+        resync,
+        start,
+        memory,
+        memory_at_start,
+        checkpoint,
+        idle,
+    ])
 }
 
 /// One node with two shards. The large volumes are in shard 0.
@@ -156,10 +188,46 @@ impl Node {
     /// Creates a volume whose chunks are all stored. Returns its name and a client.
     fn allocate(&self, prefix: &str, size: u64) -> Result<(String, NbdClient)> {
         let name = create_in_shard(&self.api, 0, prefix, size);
-        let mut client = self.cluster.at(0).connect(&name)?;
-        (0..size / GIB).try_for_each(|at| client.write_zeroes(at * GIB, GIB, true))?;
-        self.longest_pause()?;
+        let client = self.overwrite(&name, 0..size)?;
         Ok((name, client))
+    }
+
+    /// Stores a new version of each chunk in `range`, and returns the client.
+    fn overwrite(&self, volume: &str, range: Range<u64>) -> Result<NbdClient> {
+        let mut client = self.cluster.at(0).connect(volume)?;
+        for offset in range.clone().step_by(1 << 30) {
+            client.write_zeroes(offset, GIB.min(range.end - offset), true)?;
+        }
+        self.longest_pause()?;
+        Ok(client)
+    }
+
+    /// Covers the count and the first steps. A whole flatten would fill the real disk.
+    fn longest_pause_of_flatten(&self, snapshot: &str) -> Result<f64> {
+        self.api.clone_volume(snapshot, "clone");
+        let response = self.api.control().send("POST", "/api/v1/volumes/clone/flatten", &[], "{}");
+        ensure!(response.status == 202, "the flatten was refused: {}", response.body);
+        let longest = self.longest_pause()?.max(self.longest_pause()?);
+        self.api.delete_volume("clone");
+        Ok(longest)
+    }
+
+    fn kib_of_empty_checkpoint(&self) -> Result<f64> {
+        let checkpoints = || self.cluster.at(0).metric("checkpoint_seconds_count").unwrap_or(0.0);
+        let name = create_in_shard(&self.api, 1, "empty", EMPTY_BYTES);
+        let mut client = self.cluster.at(0).connect(&name)?;
+        self.wait_until_idle();
+        let (count, written) = (checkpoints(), self.written_kib()?);
+        (0..EMPTY_BYTES / GIB / 2).try_for_each(|at| client.trim(2 * at * GIB, 2 * GIB))?;
+        self.wait_until_idle();
+        Ok((self.written_kib()? - written) / (checkpoints() - count))
+    }
+
+    fn kib_while_idle(&self) -> Result<f64> {
+        self.wait_until_idle();
+        let before = self.written_kib()?;
+        sleep(Duration::from_secs(10));
+        Ok(self.written_kib()? - before)
     }
 
     /// The longest write of the other shard's client, in seconds. It writes more than the log
@@ -211,6 +279,14 @@ impl Node {
         }
         ensure!(found == CHANGED_BLOCKS, "the comparison has found {found} changed ranges");
         Ok(())
+    }
+
+    fn written_kib(&self) -> Result<f64> {
+        Ok(bytes_written_by(&[self.cluster.at(0).pid()])? as f64 / 1024.0)
+    }
+
+    fn memory_mib(&self) -> f64 {
+        self.cluster.at(0).rss_bytes() as f64 / f64::from(1 << 20)
     }
 
     fn cpu_ms(&self) -> f64 {
