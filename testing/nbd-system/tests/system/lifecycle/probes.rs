@@ -70,13 +70,15 @@ pub(crate) fn health(node: &NodeProcess) -> Value {
     json
 }
 
-/// Waits until a new cluster has committed its ID and its format levels, so that only the test adds
-/// entries afterwards.
+/// Waits until a new cluster has committed its ID, its format levels and its first map, so that
+/// only the test adds entries afterwards.
 fn wait_until_formed(node: &NodeProcess, shards: usize) {
-    wait_until("the cluster ID and the latest format level", || {
+    wait_until("the cluster ID, the latest format level and the map", || {
         let (log, level) = (node.stderr(), FormatLevel::LATEST);
         let is_raised = |shard| log.contains(&format!("level raised shard={shard} level={level}"));
-        log.contains("all shards have the cluster ID") && (0..shards).all(is_raised)
+        log.contains("all shards have the cluster ID")
+            && log.contains("cluster map committed")
+            && (0..shards).all(is_raised)
     });
 }
 
