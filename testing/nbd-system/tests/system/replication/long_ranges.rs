@@ -76,7 +76,7 @@ mod long {
     #[test]
     fn a_shrink_waits_for_checkpoints_between_its_steps() {
         // Allocated zeroes take space in the image's file system, but not on the host.
-        let disk = match SmallDisk::mount(16 * GIB) {
+        let disk = match SmallDisk::mount(32 * GIB) {
             Ok(disk) => disk,
             Err(reason) => return tools::skip(file!(), &reason),
         };
@@ -86,7 +86,7 @@ mod long {
         cluster.node_mut().spawn();
         cluster.wait_until_serving();
         let (mut client, api) = (huge_volume(&cluster), Snapshots::of(&cluster));
-        (0..9).for_each(|at| client.write_zeroes(at * GIB, GIB, true).unwrap());
+        (0..20).for_each(|at| client.write_zeroes(at * GIB, GIB, true).unwrap());
         client.write(0, &[1; 8192]).unwrap();
         client.write(SIZE - 4096, &[1; 4096]).unwrap();
         let before = checkpoints(&cluster, 0);
@@ -99,9 +99,10 @@ mod long {
             sizes.push(api.resize_partly("huge", 4096));
         }
         sizes.dedup();
-        assert!(sizes.is_sorted_by(|old, new| old > new) && sizes.len() > 3, "{sizes:?}");
+        assert!(sizes.is_sorted_by(|old, new| old > new) && sizes.len() > 5, "{sizes:?}");
         let stored = api.get("/volumes/huge")["allocated"].as_u64().unwrap();
-        assert!(stored <= 8 * GIB + MIB, "the last checkpoint must free {stored} bytes");
+        // A step has 4 GiB. The running checkpoint can have two steps, and the next one a third.
+        assert!(stored <= 12 * GIB + MIB, "the last checkpoints must free {stored} bytes");
         assert_eq!(api.resize_partly("huge", SIZE), SIZE);
         let mut client = cluster.at(0).connect("huge").unwrap();
         assert_eq!(client.read(4095, 2).unwrap(), [1, 0]);
