@@ -158,6 +158,7 @@ impl Services {
         let shares_disk = records.scenario.shares_disk();
         let config = config.with_disk_id(if shares_disk { 1 } else { machine as u64 });
         let before = damaged_log::identity(&disk);
+        records.census.lock().starting.insert(machine);
         let started = Replica::start_on(Some(Arc::new(disk.clone())), config, self.metrics).await;
         let replica = match started {
             Ok(replica) => replica,

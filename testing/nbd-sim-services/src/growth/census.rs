@@ -41,6 +41,8 @@ pub(crate) struct Census {
     pub(crate) readers: BTreeMap<usize, Vec<ShardReader>>,
     /// The shards that each running node serves, with its terms.
     pub(crate) leaders: BTreeMap<usize, Vec<(ShardId, Term)>>,
+    /// The nodes whose last start has not ended. They can take replicas, but show no readers.
+    pub(crate) starting: BTreeSet<usize>,
     /// When each node last started or ended.
     switched_at: BTreeMap<usize, SimTime>,
     shards: BTreeMap<ShardId, Shard>,
@@ -122,6 +124,7 @@ impl Census {
             now: SimTime(0),
             readers: BTreeMap::new(),
             leaders: BTreeMap::new(),
+            starting: BTreeSet::new(),
             switched_at: BTreeMap::new(),
             shards: BTreeMap::new(),
             copies: BTreeMap::new(),
@@ -299,6 +302,9 @@ impl Census {
     }
 
     fn set_readers(&mut self, node: usize, readers: Option<Vec<ShardReader>>) {
+        if readers.is_some() {
+            self.starting.remove(&node);
+        }
         if self.readers.remove(&node).is_some() != readers.is_some() {
             self.switched_at.insert(node, self.now);
         }
@@ -443,7 +449,8 @@ impl Census {
             (votes.contains(&new) && !voted.contains(&new), before.members.nodes[&old]);
         if is_promoted || voted.contains(&old) && !votes.contains(&old) {
             let copy = self.copies.get(&(shard, new));
-            let has_copy = copy.is_some_and(|copy| copy.applied >= before.before_move);
+            let is_hidden = self.starting.contains(&before.members.nodes[&new]);
+            let has_copy = copy.map_or(is_hidden, |copy| copy.applied >= before.before_move);
             ensure!(has_copy, "the voters became {votes:?} before replica {new} had its copy");
         }
         if is_promoted && self.now >= before.minority_at.plus(DECISION_AGE_MAX) {

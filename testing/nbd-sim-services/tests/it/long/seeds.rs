@@ -24,6 +24,12 @@ fn nodes_join_although_their_first_registration_is_disturbed() {
     }
 }
 
+/// The node has a new disk, and its registration waits for a dead node.
+#[test]
+fn a_replica_moves_to_a_node_that_is_still_starting() {
+    assert!(simulate(&["--seed=2225412646048356704"]).status.success());
+}
+
 #[test]
 fn a_takeover_is_repeated_if_faults_hide_all_nodes() {
     assert!(simulate(&["--seed=68284762741602"]).status.success());
