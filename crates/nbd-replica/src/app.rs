@@ -70,7 +70,7 @@ use tracing::{info, warn};
 use self::services::Services;
 use crate::config::{Config, InvalidConfig, RAFT_TICK};
 use crate::members::admin_service::avoided;
-use crate::registry::RegistryGuard;
+use crate::registry::{RegistryGuard, ReplicaView};
 
 /// A running node.
 #[derive(Debug)]
@@ -178,7 +178,22 @@ impl Replica {
         config: Config,
         metrics: PrometheusHandle,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(stages::start(disk, config, metrics))
+        Self::start_observed(disk, config, metrics, drop)
+    }
+
+    /// Like [`start_on`](Self::start_on). Calls `observe` when the replicas begin to run, which can
+    /// be seconds before the node has registered. For simulations.
+    ///
+    /// # Errors
+    /// See [`StartError`]. Nothing is left running.
+    #[must_use]
+    pub fn start_observed(
+        disk: Option<Arc<dyn Disk>>,
+        config: Config,
+        metrics: PrometheusHandle,
+        observe: impl FnOnce(ReplicaView) + Send + 'static,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(stages::start(disk, config, metrics, Box::new(observe)))
     }
 
     #[must_use]
@@ -204,15 +219,13 @@ impl Replica {
     /// The state of each replica on this node. For simulations.
     #[must_use]
     pub fn readers(&self) -> Vec<ShardReader> {
-        self.replicas.0.all().iter().map(|replica| replica.group.reader().clone()).collect()
+        self.replicas.0.view().readers()
     }
 
     /// The shards that this node serves as their leader, with its terms. For simulations.
     #[must_use]
     pub fn led_shards(&self) -> Vec<(ShardId, nbd_model::Term)> {
-        let groups = self.replicas.0.groups();
-        let led = groups.iter().filter(|group| group.route().borrow().serving);
-        led.map(|group| (group.shard(), group.status().term)).collect()
+        self.replicas.0.view().led_shards()
     }
 
     /// What a reload of the configuration must know about this node.

@@ -56,3 +56,4 @@ pub use config::{Args, Config, InvalidConfig, SnapshotsWhenFull, Tuning};
 pub use map::joining::JoinSettings;
 pub use nbd_replica_core::disk::failure::Failure;
 pub use nbd_replica_core::transport;
+pub use registry::ReplicaView;

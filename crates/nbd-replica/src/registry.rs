@@ -8,7 +8,7 @@ mod idle;
 use std::sync::Arc;
 
 use nbd_front::ByteBudget;
-use nbd_model::{ShardId, VolumeId};
+use nbd_model::{ShardId, Term, VolumeId};
 use nbd_replica_core::group::handle::GroupHandle;
 use nbd_replica_core::running::{RunningReplica, RunningReplicas};
 use nbd_replica_core::sessions::hosted::HostedShard;
@@ -49,7 +49,31 @@ pub(crate) struct Replicas(RunningReplicas);
 #[derive(Debug)]
 pub(crate) struct RegistryGuard(pub(crate) Replicas);
 
+/// Shows the replicas of a node to a simulation. It is empty after the node's end.
+#[derive(Debug)]
+pub struct ReplicaView(Replicas);
+
+impl ReplicaView {
+    /// The state of each replica.
+    #[must_use]
+    pub fn readers(&self) -> Vec<ShardReader> {
+        self.0.groups().iter().map(|group| group.reader().clone()).collect()
+    }
+
+    /// The shards that the node serves as their leader, with its terms.
+    #[must_use]
+    pub fn led_shards(&self) -> Vec<(ShardId, Term)> {
+        let groups = self.0.groups();
+        let led = groups.iter().filter(|group| group.route().borrow().serving);
+        led.map(|group| (group.shard(), group.status().term)).collect()
+    }
+}
+
 impl Replicas {
+    pub(crate) fn view(&self) -> ReplicaView {
+        ReplicaView(self.clone())
+    }
+
     /// The same replicas, for the data path.
     pub(crate) fn running(&self) -> RunningReplicas {
         self.0.clone()

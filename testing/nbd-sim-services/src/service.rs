@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 
 use anyhow::ensure;
@@ -20,6 +21,7 @@ use nbd_sim::time::SECOND;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tempfile::TempDir;
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -158,8 +160,19 @@ impl Services {
         let shares_disk = records.scenario.shares_disk();
         let config = config.with_disk_id(if shares_disk { 1 } else { machine as u64 });
         let before = damaged_log::identity(&disk);
-        records.census.lock().starting.insert(machine);
-        let started = Replica::start_on(Some(Arc::new(disk.clone())), config, self.metrics).await;
+        let is_stranger = matches!(self.setups.get(&machine), Some(Setup::Stranger { .. }));
+        // A node takes replicas while it still registers, so the census must see it by then.
+        let (presence, (observed, view)) =
+            (Presence { records: &records, node: machine }, oneshot::channel());
+        let mut shown = pin!(presence.show(view));
+        let observe = |view| _ = observed.send(view);
+        let start =
+            Replica::start_observed(Some(Arc::new(disk.clone())), config, self.metrics, observe);
+        let started = tokio::select! {
+            biased;
+            started = start => started,
+            never = &mut shown, if !is_stranger => match never {},
+        };
         let replica = match started {
             Ok(replica) => replica,
             Err(error) => return excuse_start(&records, machine, error.into()),
@@ -168,11 +181,9 @@ impl Services {
         let is_kept = before.is_none() || before == damaged_log::identity(&disk);
         let may_discard = records.scenario.faults.contains(&Fault::DamagedLog);
         ensure!(is_kept || may_discard, "the node discarded its data, but no log was damaged");
-        let is_stranger = matches!(self.setups.get(&machine), Some(Setup::Stranger { .. }));
-        let presence = Presence { records: &records, node: machine };
         let reason = tokio::select! {
             diverged = watch_levels(&replica, machine, &records) => diverged.to_string(),
-            never = presence.show(&replica), if !is_stranger => match never {},
+            never = &mut shown, if !is_stranger => match never {},
             reason = replica.failed() => reason,
             reason = replica.isolated() => {
                 ensure!(records.scenario.isolates_nodes(), reason);

@@ -48,13 +48,14 @@ use crate::http::Health;
 use crate::map::start::{Stored, ask_others, open_disk};
 use crate::members::cluster_id;
 use crate::other_shards::ShardCaller;
-use crate::registry::{RegistryGuard, Replicas};
+use crate::registry::{RegistryGuard, ReplicaView, Replicas};
 
-/// Implements [`Replica::start_on`].
+/// Implements [`Replica::start_observed`].
 pub(super) async fn start(
     disk: Option<Arc<dyn Disk>>,
     mut config: Config,
     metrics: PrometheusHandle,
+    observe: Box<dyn FnOnce(ReplicaView) + Send>,
 ) -> Result<Replica, StartError> {
     crate::metrics::describe();
     crate::placement::describe_metrics();
@@ -116,6 +117,7 @@ pub(super) async fn start(
     let (front, space_waits) = (node.front(), store.checkpointer.space_waits());
     let running = node.start_groups(store, &front, damaged_tx)?;
     let services = running.starter.services.clone();
+    observe(services.replicas().view());
     node.serve_peers(grpc.socket, &running, damaged, metrics.clone());
     services.keep_history(Arc::clone(&disk));
     let registered = services.register(&config, MapFile::new(disk)).await;

@@ -15,9 +15,10 @@ use nbd_model::{
     ClusterMap, Formation, Lineage, LogIndex, MapNode, Move, MoveReason, NodeName, ReplicaId,
     ShardId, Term,
 };
-use nbd_replica::Replica;
+use nbd_replica::ReplicaView;
 use nbd_sim::time::{SECOND, SimTime};
 use nbd_store::ShardReader;
+use tokio::sync::oneshot;
 use tracing::info;
 
 use super::{BALLAST_MIB, REPLACE_AFTER, Site};
@@ -41,8 +42,6 @@ pub(crate) struct Census {
     pub(crate) readers: BTreeMap<usize, Vec<ShardReader>>,
     /// The shards that each running node serves, with its terms.
     pub(crate) leaders: BTreeMap<usize, Vec<(ShardId, Term)>>,
-    /// The nodes whose last start has not ended. They can take replicas, but show no readers.
-    pub(crate) starting: BTreeSet<usize>,
     /// When each node last started or ended.
     switched_at: BTreeMap<usize, SimTime>,
     shards: BTreeMap<ShardId, Shard>,
@@ -100,10 +99,14 @@ pub(crate) struct Presence<'a> {
 }
 
 impl Presence<'_> {
-    pub(crate) async fn show(&self, replica: &Replica) -> Infallible {
-        while self.records.scenario.grows() || self.records.scenario.groups {
-            self.records.census.lock().set_readers(self.node, Some(replica.readers()));
-            self.records.census.lock().leaders.insert(self.node, replica.led_shards());
+    /// Begins when the node's start has sent the view.
+    pub(crate) async fn show(&self, view: oneshot::Receiver<ReplicaView>) -> Infallible {
+        let view = view.await;
+        while let Ok(view) = &view
+            && (self.records.scenario.grows() || self.records.scenario.groups)
+        {
+            self.records.census.lock().set_readers(self.node, Some(view.readers()));
+            self.records.census.lock().leaders.insert(self.node, view.led_shards());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         std::future::pending().await
@@ -124,7 +127,6 @@ impl Census {
             now: SimTime(0),
             readers: BTreeMap::new(),
             leaders: BTreeMap::new(),
-            starting: BTreeSet::new(),
             switched_at: BTreeMap::new(),
             shards: BTreeMap::new(),
             copies: BTreeMap::new(),
@@ -302,9 +304,6 @@ impl Census {
     }
 
     fn set_readers(&mut self, node: usize, readers: Option<Vec<ShardReader>>) {
-        if readers.is_some() {
-            self.starting.remove(&node);
-        }
         if self.readers.remove(&node).is_some() != readers.is_some() {
             self.switched_at.insert(node, self.now);
         }
@@ -449,8 +448,7 @@ impl Census {
             (votes.contains(&new) && !voted.contains(&new), before.members.nodes[&old]);
         if is_promoted || voted.contains(&old) && !votes.contains(&old) {
             let copy = self.copies.get(&(shard, new));
-            let is_hidden = self.starting.contains(&before.members.nodes[&new]);
-            let has_copy = copy.map_or(is_hidden, |copy| copy.applied >= before.before_move);
+            let has_copy = copy.is_some_and(|copy| copy.applied >= before.before_move);
             ensure!(has_copy, "the voters became {votes:?} before replica {new} had its copy");
         }
         if is_promoted && self.now >= before.minority_at.plus(DECISION_AGE_MAX) {
