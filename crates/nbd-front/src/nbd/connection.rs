@@ -33,6 +33,7 @@
 
 mod errors;
 mod presence;
+mod range;
 mod read;
 mod size;
 mod slow_client;
@@ -51,7 +52,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::BytesMut;
-use nbd_model::CommandKind as LogKind;
 use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
 use nbd_net::{PeerWatch, SILENCE_MAX};
 use nbd_planted::{Fault, is_planted};
@@ -77,7 +77,7 @@ use self::writer_reports::WriterReports;
 use super::Front;
 use super::handover::hand_off::{HandOff, HandOffResult};
 use super::handover::{SessionSnapshot, UNREAD_BYTES_MAX};
-use super::in_flight::{InFlight, PendingRequest};
+use super::in_flight::{ClearedRange, InFlight, PendingRequest};
 use super::trace::RequestTraces;
 use crate::attachment::ReadBuffer;
 use crate::budget::{ByteBudget, BytePermit};
@@ -494,6 +494,9 @@ impl Connection {
     /// Decodes and starts buffered requests. Returns `true` if more may be ready.
     async fn process_input(&mut self) -> Result<bool, ConnectionError> {
         for _ in 0..BATCH_REQUESTS_MAX {
+            if self.in_flight.has_rests() {
+                Box::pin(self.continue_ranges()).await?;
+            }
             match &mut self.stage {
                 Stage::Closing | Stage::Size(_) | Stage::Budget { .. } => return Ok(false),
                 Stage::Payload(_) => {
@@ -621,10 +624,11 @@ impl Connection {
                 self.begin_read(to, (offset, len), dont_fragment, permit, trace);
             }
             (Command::Trim { offset, len }, _) if len > 0 => {
-                self.begin_range(to, LogKind::Trim, (offset, len), false, trace).await?;
+                self.begin_range(to, ClearedRange { offset, len, no_hole: None }, trace).await?;
             }
             (Command::WriteZeroes { offset, len, no_hole }, _) if len > 0 => {
-                self.begin_range(to, LogKind::WriteZeroes, (offset, len), no_hole, trace).await?;
+                self.begin_range(to, ClearedRange { offset, len, no_hole: Some(no_hole) }, trace)
+                    .await?;
             }
             (Command::BlockStatus { offset, len, req_one }, Some(permit)) => {
                 self.begin_status(to, (offset, len), req_one, permit, trace);
@@ -752,7 +756,7 @@ fn cost(command: &Command) -> (usize, u64) {
         }
         Command::Read { len, .. } => (0, len),
         Command::Trim { offset, len } | Command::WriteZeroes { offset, len, .. } => {
-            (write::range_parts(offset, len).len(), 0)
+            (range::first_parts(offset, len).len(), 0)
         }
         Command::BlockStatus { len, req_one, .. } => (0, status_bytes(len, req_one)),
         _ => (0, 0),

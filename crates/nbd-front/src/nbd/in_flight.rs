@@ -1,6 +1,6 @@
 //! A connection's in-flight requests, indexed by token.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
 use nbd_proto::{CommandKind, NbdError, ReplyTo};
@@ -8,6 +8,15 @@ use nbd_service::trace::Span;
 
 use crate::budget::BytePermit;
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
+
+/// A trim or write-zeroes, or the rest of one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ClearedRange {
+    pub(crate) offset: u64,
+    pub(crate) len: u64,
+    /// `None` for a trim.
+    pub(crate) no_hole: Option<bool>,
+}
 
 /// One request that was accepted and not yet answered.
 #[derive(Debug)]
@@ -20,6 +29,8 @@ pub(crate) struct PendingRequest {
     pub(crate) parts: usize,
     /// Sequence number of the request's first mutation.
     pub(crate) first_seq: Option<u64>,
+    /// What a long trim or write-zeroes must clear after its present parts.
+    pub(crate) rest: Option<Box<ClearedRange>>,
     /// The first error of any part.
     pub(crate) error: Option<NbdError>,
     /// The request's share of the byte budget, held until the reply.
@@ -40,6 +51,7 @@ impl PendingRequest {
             len,
             parts: 1,
             first_seq: None,
+            rest: None,
             error: None,
             permit: None,
             reply_bytes: 0,
@@ -58,6 +70,8 @@ pub(crate) struct InFlight {
     /// The first sequence number of each mutating request. New numbers must stay within one result
     /// window of the smallest, so that the state machine can always detect duplicates.
     seqs: BTreeSet<u64>,
+    /// The requests that have no part in flight, with their rests.
+    rests: VecDeque<(usize, ClearedRange)>,
 }
 
 impl InFlight {
@@ -76,9 +90,13 @@ impl InFlight {
 
     /// Whether a request with `mutations` mutations, numbered from `next_seq`, fits the limits.
     pub(crate) fn has_capacity(&self, next_seq: u64, mutations: usize) -> bool {
-        if self.len() >= REQUESTS_IN_FLIGHT_MAX {
-            return false;
-        }
+        // The rests come first, or a stream of writes could keep them waiting for ever.
+        self.len() < REQUESTS_IN_FLIGHT_MAX
+            && (mutations == 0 || self.rests.is_empty())
+            && self.fits_window(next_seq, mutations)
+    }
+
+    fn fits_window(&self, next_seq: u64, mutations: usize) -> bool {
         let oldest = self.seqs.first().copied().unwrap_or(next_seq);
         let span = (next_seq - oldest).saturating_add(mutations as u64);
         span <= MUTATIONS_IN_FLIGHT_MAX as u64
@@ -94,6 +112,36 @@ impl InFlight {
         }
         self.slots.push(Some(pending));
         self.slots.len() - 1
+    }
+
+    pub(crate) fn has_rests(&self) -> bool {
+        !self.rests.is_empty()
+    }
+
+    /// The next request with a rest, if the window has room for `mutations` more. The caller must
+    /// pass it to [`Self::add_parts`].
+    pub(crate) fn take_rest(
+        &mut self,
+        next_seq: u64,
+        mutations: usize,
+    ) -> Option<(usize, ClearedRange)> {
+        let fits = self.fits_window(next_seq, mutations);
+        self.rests.pop_front_if(|_| fits)
+    }
+
+    /// Gives a request without parts in flight its next ones.
+    pub(crate) fn add_parts(
+        &mut self,
+        token: usize,
+        (first_seq, parts): (u64, usize),
+        rest: Option<ClearedRange>,
+    ) {
+        let Some(pending) = &mut self.slots[token] else {
+            panic!("request {token} is not in flight");
+        };
+        (pending.first_seq, pending.parts) = (Some(first_seq), parts);
+        pending.rest = rest.map(Box::new);
+        self.seqs.insert(first_seq);
     }
 
     /// Records that `bytes` of a reply are queued. Returns the reply address and the part of the
@@ -125,7 +173,8 @@ impl InFlight {
         }
     }
 
-    /// Finishes one part. Removes and returns the request after its last part.
+    /// Finishes one part. Removes and returns the request after its last part. An error drops the
+    /// rest of a range.
     pub(crate) fn finish_part(
         &mut self,
         token: usize,
@@ -139,12 +188,15 @@ impl InFlight {
         if pending.parts > 0 {
             return None;
         }
-        let pending = self.slots[token].take();
-        self.free.push(token);
-        if let Some(seq) = pending.as_ref().and_then(|pending| pending.first_seq) {
+        if let Some(seq) = pending.first_seq {
             self.seqs.remove(&seq);
         }
-        pending
+        if let Some(rest) = pending.rest.take().filter(|_| pending.error.is_none()) {
+            self.rests.push_back((token, *rest));
+            return None;
+        }
+        self.free.push(token);
+        self.slots[token].take()
     }
 }
 
@@ -183,6 +235,21 @@ mod tests {
         assert!(!table.has_capacity(window + 1, 1));
         table.finish_part(oldest, None).unwrap();
         assert!(table.has_capacity(window + 1, 1));
+    }
+
+    #[test]
+    fn the_rest_of_a_range_waits_for_the_window_and_comes_before_new_mutations() {
+        let rest = ClearedRange { offset: 7, len: 9, no_hole: None };
+        let (mut table, window) = (InFlight::default(), MUTATIONS_IN_FLIGHT_MAX as u64);
+        let (range, write) = (table.insert(pending(0, None)), table.insert(pending(1, Some(2))));
+        table.add_parts(range, (1, 1), Some(rest));
+        assert!(table.finish_part(range, None).is_none());
+        assert_eq!(table.take_rest(window, 4), None);
+        assert!(!table.has_capacity(window, 1) && table.has_capacity(window, 0));
+        table.finish_part(write, None).unwrap();
+        assert_eq!(table.take_rest(window, 4), Some((range, rest)));
+        table.add_parts(range, (window, 1), Some(rest));
+        assert!(table.finish_part(range, Some(NbdError::NoSpc)).is_some() && table.is_empty());
     }
 
     #[tokio::test]

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use nbd_model::CommandKind as LogKind;
 use nbd_model::{
     CommandHeader, Labels, Outcome, Owner, ReplicaId, ShardId, ShardOrigin, Term, VolumeId,
     VolumeInfo, decode_all,

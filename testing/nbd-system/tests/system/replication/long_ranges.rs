@@ -44,7 +44,7 @@ fn one_request_clears_terabytes_exactly() {
     let cluster = cluster();
     let mut client = huge_volume(&cluster);
     // Blocks at both ends of the range, and where its parts meet.
-    let inner = (1..8).map(|part| part * 32 * GIB - 2048);
+    let inner = [4, 8, 12, 16, 20, 1024, 4092].into_iter().map(|at| at * GIB - 2048);
     let (start, end) = (5000, SIZE - 5000);
     for is_trim in [true, false] {
         for offset in inner.clone().chain([start - 2048, end - 2048]) {
@@ -66,25 +66,78 @@ fn one_request_clears_terabytes_exactly() {
     cluster.wait_until_equal();
 }
 
+// Bug: a request of more than 512 GiB had larger parts, and one checkpoint flushes a whole part.
+#[test]
+fn a_request_of_any_length_has_parts_of_4_gib() {
+    let cluster = Cluster::start();
+    let mut client = huge_volume(&cluster);
+    let bytes = || cluster.at(0).metric("nbd_request_bytes_total{op=\"trim\"}").unwrap_or(0.0);
+    let commands = || cluster.at(0).metric("log_write_bytes_total").unwrap_or(0.0) / 64.0;
+    let before = commands();
+    client.trim(0, SIZE).unwrap();
+    assert!(commands() - before >= 1024.0 && bytes() == SIZE as f64);
+    // An error in a later part ends the request, and not the connection.
+    assert_eq!(Snapshots::of(&cluster).resize_partly("huge", 600 * GIB), 600 * GIB);
+    let before = commands();
+    assert!(client.trim(0, SIZE).is_err() && commands() - before < 512.0);
+    assert_eq!(client.read(0, 4096).unwrap(), [0; 4096]);
+}
+
+// Bug: a long trim stopped the connection's later writes. The server then could not see its client
+// leave, and the trim went on to erase what the client wrote through its next connection.
+#[test]
+fn a_long_trim_lets_other_requests_pass_and_ends_with_its_client() {
+    let (cluster, size) = (Cluster::start(), 16 * SIZE);
+    let api = Snapshots::of(&cluster);
+    api.create_volume("huge", size);
+    let mut client = cluster.at(0).connect("huge").unwrap();
+    client.write(size - 4096, &[1; 4096]).unwrap();
+    let trim = client.send(&Command::Trim { offset: 0, len: size }, &[]).unwrap();
+    for _ in 0..300 {
+        client.send(&Command::Write { offset: 0, len: 512 }, &[2; 512]).unwrap();
+    }
+    assert!((0..300).all(|_| client.receive().unwrap().0 != trim));
+    drop(client);
+    wait_until("the end of the session", || api.get("/volumes/huge")["sessions"] == 0);
+    let mut client = cluster.at(0).connect("huge").unwrap();
+    assert_eq!(client.read(size - 4096, 4096).unwrap(), [1; 4096]);
+}
+
 mod long {
     use nbd_testkit::tools;
 
     use super::*;
     use crate::support::small_disk::SmallDisk;
 
+    const CHUNK: u64 = 64 << 10;
+
+    /// The number of chunks that each checkpoint of the node has changed or removed.
+    fn chunks_of_checkpoints(cluster: &Cluster) -> Vec<u64> {
+        let log = cluster.node().stderr();
+        let counts = log.split(", chunks: ").skip(1).filter_map(|rest| rest.split_once(','));
+        counts.map(|(count, _)| count.parse().unwrap()).collect()
+    }
+
+    /// Allocated zeroes take space in the image's file system, but not on the host.
+    fn node_on(disk: &SmallDisk) -> Cluster {
+        let mut cluster = Cluster::builder().prepare();
+        let data = format!("--data-dir={}", disk.path().join("data").display());
+        cluster.node_mut().set_argument(&data);
+        let reports = "info,nbd_replica_core::disk::checkpoint_thread=debug";
+        cluster.node_mut().set_environment("RUST_LOG", reports);
+        cluster.node_mut().spawn();
+        cluster.wait_until_serving();
+        cluster
+    }
+
     // Bug: one checkpoint removed all chunks that a shrink had cut off.
     #[test]
     fn a_shrink_waits_for_checkpoints_between_its_steps() {
-        // Allocated zeroes take space in the image's file system, but not on the host.
         let disk = match SmallDisk::mount(32 * GIB) {
             Ok(disk) => disk,
             Err(reason) => return tools::skip(file!(), &reason),
         };
-        let mut cluster = Cluster::builder().prepare();
-        let data = format!("--data-dir={}", disk.path().join("data").display());
-        cluster.node_mut().set_argument(&data);
-        cluster.node_mut().spawn();
-        cluster.wait_until_serving();
+        let cluster = node_on(&disk);
         let (mut client, api) = (huge_volume(&cluster), Snapshots::of(&cluster));
         (0..20).for_each(|at| client.write_zeroes(at * GIB, GIB, true).unwrap());
         client.write(0, &[1; 8192]).unwrap();
@@ -94,7 +147,7 @@ mod long {
             client.write_zeroes(20 * GIB, 4 * GIB, false).unwrap();
             checkpoints(&cluster, 0) > before + 1.0
         });
-        let mut sizes = vec![SIZE];
+        let (mut sizes, earlier) = (vec![SIZE], chunks_of_checkpoints(&cluster).len());
         while sizes[sizes.len() - 1] > 4096 {
             sizes.push(api.resize_partly("huge", 4096));
         }
@@ -103,6 +156,9 @@ mod long {
         let stored = api.get("/volumes/huge")["allocated"].as_u64().unwrap();
         // A step has 4 GiB. The running checkpoint can have two steps, and the next one a third.
         assert!(stored <= 12 * GIB + MIB, "the last checkpoints must free {stored} bytes");
+        let of_shrink = || chunks_of_checkpoints(&cluster).split_off(earlier);
+        wait_until("the last step", || of_shrink().iter().sum::<u64>() >= 16 * GIB / CHUNK);
+        assert!(of_shrink().iter().all(|it| it * CHUNK <= 8 * GIB + MIB), "{:?}", of_shrink());
         assert_eq!(api.resize_partly("huge", SIZE), SIZE);
         let mut client = cluster.at(0).connect("huge").unwrap();
         assert_eq!(client.read(4095, 2).unwrap(), [1, 0]);
