@@ -198,7 +198,8 @@ fn a_shrink_is_repeated_until_it_ends_and_sent_whole_to_an_earlier_release() {
         let server = ScriptedServer::start(replies);
         let reply =
             client(&server.url).resize("v", &nbd_api::ResizeVolume { size: 5, force: true });
-        let partial = server.requests().into_iter().map(|it| it.contains("?partial=true "));
+        let steps = std::iter::once("?partial=true ").chain(["?partial=true&branch=1 "; 2]);
+        let partial = server.requests().into_iter().zip(steps).map(|(it, step)| it.contains(step));
         assert_eq!((reply.ok().map(|it| it.value().unwrap().size), partial.collect()), expected);
     }
 }

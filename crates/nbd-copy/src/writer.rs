@@ -4,9 +4,10 @@
 //! log refuses these after a rollback or another writer, however long this process was paused.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use nbd_api::{ResizeVolume, Volume, VolumeDetails};
-use nbd_api_client::requests;
+use nbd_api_client::{Client, requests};
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_SIZE_MULTIPLE};
 
 use crate::endpoint::Endpoint;
@@ -14,7 +15,7 @@ use crate::failure::Failure;
 use crate::failure::FailureKind::Conflict;
 use crate::managed::{ManagedCluster, export_name};
 use crate::remote::{Remote, RemoteConfig, if_readable};
-use crate::{human, standby};
+use crate::{ControlApi, human, standby};
 
 /// Precedes the writer ID in the field `holder` of a volume.
 pub(super) const HOLDER_PREFIX: &str = "writer ";
@@ -69,22 +70,48 @@ impl<'a> Writer<'a> {
         size: u64,
         rollback_size: Option<u64>,
     ) -> Result<(), Failure> {
-        let now = self.endpoint.size();
-        // The control API checks the holder, but the log checks only the size from which a shrink
-        // starts. With another size than after the rollback, the log refuses a late shrink too.
-        let detour = (size < now && rollback_size == Some(now))
-            .then(|| (now + VOLUME_SIZE_MULTIPLE).min(VOLUME_BYTES_MAX));
-        for size in detour.into_iter().chain([size]) {
-            let (name, request) = (&self.volume.name, ResizeVolume { size, force: size < now });
-            let resize = requests::resize_volume(name, &request, Some(&holder(&self.id)));
-            match self.cluster.send(resize).await {
-                // A quota can refuse the detour. With quotas, the leader refuses a late shrink.
-                Err(failure) if failure.kind() == Conflict && detour == Some(size) => {}
-                result => _ = result?,
+        let mut branch = None;
+        loop {
+            let now = self.endpoint.size();
+            // The control API checks the holder, but the log checks only the size from which a
+            // shrink starts. With another size than after the rollback, it refuses a late one too.
+            if size < now && rollback_size == Some(now) {
+                let size = (now + VOLUME_SIZE_MULTIPLE).min(VOLUME_BYTES_MAX);
+                match self.resize_step(ResizeVolume { size, force: false }, None).await {
+                    // A quota can refuse the detour. With quotas, the leader refuses a late shrink.
+                    Err(failure) if failure.kind() == Conflict => {}
+                    result => _ = result?,
+                }
             }
+            let force = size < now;
+            let volume = self.resize_step(ResizeVolume { size, force }, branch).await?;
+            self.endpoint = self.cluster.resume_writer(&self.volume, &self.id).await??;
+            if !force || volume.size <= size {
+                return Ok(());
+            }
+            branch = Some(standby::branch(&volume).to_owned());
         }
-        self.endpoint = self.cluster.resume_writer(&self.volume, &self.id).await??;
-        Ok(())
+    }
+
+    /// Only a later step of a shrink names the `branch`. It waits out an outage, because a large
+    /// shrink takes minutes. A late attempt fails in the log, since the size has changed by then.
+    async fn resize_step(
+        &self,
+        request: ResizeVolume,
+        branch: Option<String>,
+    ) -> Result<Volume, Failure> {
+        let (name, holder) = (self.volume.name.clone(), holder(&self.id));
+        let patience =
+            if branch.is_some() { self.cluster.options.retry_for } else { Duration::ZERO };
+        let step = move |api: &dyn ControlApi| {
+            let send = |client: &Client| {
+                Ok(client
+                    .resize_step(&name, &request, Some(&holder), branch.as_deref())?
+                    .value()?)
+            };
+            api.client().and_then(send).map_err(|error| api.describe(&error, Some(&name)))
+        };
+        self.cluster.retry(patience, step).await
     }
 }
 

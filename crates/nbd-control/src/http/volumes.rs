@@ -349,6 +349,9 @@ fn parse_resize(mut fields: Fields) -> Result<ResizeVolume, ErrorResponse> {
         ("partial" = Option<bool>, Query, description =
             "A shrink may cut off only a part: repeat it until the volume has the size. Otherwise \
              cutting off hundreds of GiB of data can pause all volumes of the same nodes."),
+        ("branch" = Option<String>, Query, description =
+            "For a repetition: the `branch` of the first response, or else its `id`. Answer 409 if \
+             the volume was rolled back since, or another one has its name."),
     ),
     request_body(content = ResizeVolume, description = "The new size."),
     responses((status = 200, description = "The updated volume.", body = Volume))
@@ -359,7 +362,7 @@ pub(super) async fn resize(
     params: Params,
     Body(fields): Body,
 ) -> Result<Json<Volume>, ErrorResponse> {
-    params.only(&["holder", "partial"], &[])?;
+    params.only(&["holder", "partial", "branch"], &[])?;
     let in_steps = params.flag("partial")?;
     let ResizeVolume { size, force } = parse_resize(fields)?;
     let deadline = api.deadline();
@@ -371,6 +374,13 @@ pub(super) async fn resize(
     let writer = reply.holder.as_deref().and_then(|holder| holder.strip_prefix("writer "));
     let is_in_round = writer.is_some_and(|id| id.starts_with(MIRROR_WRITER_PREFIX));
     let now = reply.volume.ok_or_else(|| incomplete(shard))?;
+    let (view, begun) = (volume_view(shard, now.clone()), params.one("branch"));
+    if begun.is_some_and(|branch| branch != view.branch.as_ref().unwrap_or(&view.id)) {
+        let detail = format!(
+            "volume {name:?} keeps its size, because it was rolled back or replaced during the shrink"
+        );
+        return Err(ErrorResponse::new(ProblemType::Conflict, detail));
+    }
     if now.fill.is_some() && size != now.size && params.one("holder").is_none() {
         let detail = format!(
             "volume {name:?} keeps its size, because it is a standby or unfinished: resize its \
@@ -393,7 +403,7 @@ pub(super) async fn resize(
         force,
         now_ms,
         from: now.size,
-        branch: params.one("holder").map(|_| now.branch),
+        branch: params.one("holder").or(begun).map(|_| now.branch),
         in_steps,
     };
     // Send `force` only if necessary. A delayed attempt then cannot shrink a volume that has grown
@@ -411,9 +421,15 @@ pub(super) async fn resize(
         None => cluster.shrink_volume(shard, deadline.left(), request(true)).await?,
     };
     let volume = reply.volume.ok_or_else(|| incomplete(shard))?;
-    if volume.size != now.size {
-        let [from, to] = [now.size, volume.size].map(ByteSize::new);
-        let message = format!("resized the volume from {from:#} to {to:#}");
+    let [from, to] = [now.size, size].map(ByteSize::new);
+    let message = match (begun, volume.size > size) {
+        (None, false) => Some(format!("resized the volume from {from:#} to {to:#}")),
+        (None, true) => Some(format!("began to shrink the volume from {from:#} to {to:#}")),
+        // The steps of a large shrink would displace other events.
+        (Some(_), true) => None,
+        (Some(_), false) => Some(format!("finished the shrink to {to:#}")),
+    };
+    if let Some(message) = message.filter(|_| size != now.size) {
         api.record(Event::new("volume_resized", message).of_volume(&name).of_shard(shard));
     }
     Ok(Json(volume_view(shard, volume)))

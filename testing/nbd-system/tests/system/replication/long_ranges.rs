@@ -103,6 +103,26 @@ fn a_long_trim_lets_other_requests_pass_and_ends_with_its_client() {
     assert_eq!(client.read(size - 4096, 4096).unwrap(), [1; 4096]);
 }
 
+// Bug: the steps of a shrink followed the name, and cut off the volume that had taken it.
+#[test]
+fn a_later_step_of_a_shrink_refuses_another_volume() {
+    let cluster = Cluster::start();
+    let api = Snapshots::of(&cluster);
+    let create = || {
+        api.create_volume("db", GIB);
+        api.get("/volumes/db")["id"].as_str().unwrap().to_owned()
+    };
+    let step = |branch: &str| {
+        let path = format!("/api/v1/volumes/db/resize?partial=true&branch={branch}");
+        api.control().send("POST", &path, &[], r#"{"size": 4096, "force": true}"#).status
+    };
+    let first = create();
+    api.delete_volume("db");
+    let second = create();
+    assert_eq!((step(&first), &api.get("/volumes/db")["size"]), (409, &GIB.into()));
+    assert_eq!((step(&second), &api.get("/volumes/db")["size"]), (200, &4096.into()));
+}
+
 mod long {
     use nbd_testkit::tools;
 
