@@ -62,6 +62,10 @@ pub(crate) const SPACE_ATTEMPTS_MAX: usize = 3;
 /// may miss space that a trim is just freeing.
 pub(crate) const SPACE_RECOUNTS_MAX: usize = 2;
 
+/// How long a write on a full disk waits while deleted snapshots are scanned. The scan may free
+/// nothing, and further deletions can keep it running. Guests give up after 30 s.
+pub(crate) const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(20);
+
 /// A write of the log that takes this long is reported to the control API. A healthy hard disk
 /// needs a tenth of this time.
 pub(crate) const LONG_WRITE: Duration = Duration::from_millis(100);

@@ -600,7 +600,8 @@ impl SpaceGauge {
     }
 
     /// Whether deleted snapshots or volumes may still occupy slots.
-    pub(crate) fn is_reclaimable(&self) -> bool {
+    #[must_use]
+    pub fn is_reclaimable(&self) -> bool {
         self.is_reclaimable.load(Ordering::Relaxed)
     }
 

@@ -11,6 +11,7 @@ use nbd_service::workers::run_blocking;
 use nbd_store::{
     ReadError, ReservationKind, ReservationResult, ShardReader, SpaceGauge, SpaceReservation,
 };
+use tokio::time::Instant;
 use tracing::error;
 
 use super::trim;
@@ -18,7 +19,7 @@ use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::range_pace::AdmittedRange;
 use crate::disk::space::fence::Ticket;
 use crate::disk::space::shard::ShardSpace;
-use crate::limits::{SPACE_ATTEMPTS_MAX, SPACE_RECOUNTS_MAX};
+use crate::limits::{RECLAIM_WAIT_MAX, SPACE_ATTEMPTS_MAX, SPACE_RECOUNTS_MAX};
 
 /// Retry interval for a mutation that needs no new space but is blocked by a full disk. The
 /// checkpoint that may unblock it is retried about once a second.
@@ -83,7 +84,7 @@ impl SpaceReservations {
     ///
     /// The first count may miss space that a trim is just freeing. So a mutation is refused only
     /// after a checkpoint that began after the mutation arrived. It also waits until the chunks of
-    /// deleted or rolled back volumes are freed.
+    /// deleted or rolled back volumes are freed, and for some time for those of deleted snapshots.
     ///
     /// A mutation that needs no new space is never refused for lack of space. If checkpoints fail
     /// on full disks, it waits without a timeout.
@@ -116,9 +117,10 @@ impl SpaceReservations {
         (offset, len): (u64, u64),
         kind: ReservationKind,
     ) -> Result<SpaceReservation, RequestFailure> {
-        let mut recounts = 0;
+        let (mut recounts, arrived) = (0, Instant::now());
         loop {
-            let mut reservation = self.reserve_locally(reader, volume, (offset, len), kind).await?;
+            let mut reservation =
+                self.reserve_locally(reader, volume, (offset, len), kind, arrived).await?;
             if shard.try_count(&mut reservation, kind) {
                 return Ok(reservation);
             }
@@ -136,7 +138,8 @@ impl SpaceReservations {
             // Release the reservation first, or the recount would treat it as used space.
             drop(reservation);
             // The other replicas free the same branches, and hurry if they lack space.
-            if slots == 0 || (is_freeing && !self.space.checkpoint_lacks_space()) {
+            let is_freeing = is_freeing && !self.space.checkpoint_lacks_space();
+            if slots == 0 || is_freeing || self.awaits_reclaim(arrived) {
                 tokio::time::sleep(BLOCKED_POLL).await;
             } else if recounts == SPACE_RECOUNTS_MAX {
                 return Err(RequestFailure::NoSpace);
@@ -163,6 +166,13 @@ impl SpaceReservations {
         reserve()
     }
 
+    /// Whether a mutation should wait, because deleted snapshots may still free space.
+    fn awaits_reclaim(&self, arrived: Instant) -> bool {
+        self.space.is_reclaimable()
+            && !self.space.checkpoint_lacks_space()
+            && arrived.elapsed() < RECLAIM_WAIT_MAX
+    }
+
     /// Reserves space on this node's disk.
     async fn reserve_locally(
         &self,
@@ -170,14 +180,22 @@ impl SpaceReservations {
         volume: VolumeId,
         (offset, len): (u64, u64),
         kind: ReservationKind,
+        arrived: Instant,
     ) -> Result<SpaceReservation, RequestFailure> {
         let mut attempts = 0;
         loop {
+            // Read this first, because the last step of reclaim may free the space meanwhile.
+            let awaits_reclaim = self.awaits_reclaim(arrived);
             let reader = reader.clone();
             let reserve = move || reader.stored().reserve(volume, offset, len, kind);
             match run_blocking(reserve).await.map_err(|error| failed(&error))? {
                 ReservationResult::Reserved(reservation) => return Ok(reservation),
                 ReservationResult::RetryLater => tokio::time::sleep(BLOCKED_POLL).await,
+                ReservationResult::NeedCheckpoint
+                    if attempts == SPACE_ATTEMPTS_MAX && awaits_reclaim =>
+                {
+                    tokio::time::sleep(BLOCKED_POLL).await;
+                }
                 ReservationResult::NoSpace if attempts > 0 => return Err(RequestFailure::NoSpace),
                 ReservationResult::NeedCheckpoint if attempts == SPACE_ATTEMPTS_MAX => {
                     return Err(RequestFailure::NoSpace);

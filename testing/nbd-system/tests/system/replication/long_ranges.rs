@@ -150,6 +150,32 @@ mod long {
         cluster
     }
 
+    // Bug: a write got `ENOSPC` after three steps of the scan for a deleted snapshot's chunks.
+    #[test]
+    fn a_write_on_a_full_disk_waits_for_the_space_of_a_deleted_snapshot() {
+        let disk = match SmallDisk::mount(56 * GIB) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let cluster = node_on(&disk);
+        let (mut client, api) = (huge_volume(&cluster), Snapshots::of(&cluster));
+        // The scan meets all chunks of the first snapshot before those of the second.
+        let [_, second] = [("first", 0..20), ("second", 20..21)].map(|(name, range)| {
+            range.clone().for_each(|at| client.write_zeroes(at * GIB, GIB, true).unwrap());
+            let id = api.create("huge", name);
+            range.for_each(|at| client.write_zeroes(at * GIB, GIB, true).unwrap());
+            id
+        });
+        let mut end = 21 * GIB;
+        for len in [GIB, 64 * MIB] {
+            while client.write_zeroes(end, len, true).is_ok() {
+                end += len;
+            }
+        }
+        api.delete(&second);
+        client.write_zeroes(end, 256 * MIB, true).unwrap();
+    }
+
     // Bug: one checkpoint removed all chunks that a shrink had cut off.
     #[test]
     fn a_shrink_waits_for_checkpoints_between_its_steps() {
