@@ -59,6 +59,13 @@ fn throttle_after(now: Instant, rate: u64, passes: &[u64]) -> WriteThrottle {
     throttle
 }
 
+// Bug: after an estimate of 0, any second pass counted as stagnant.
+#[test]
+fn a_pass_that_was_underestimated_counts_with_what_it_has_sent() {
+    let limit = |second| *throttle_after(Instant::now(), 64 * MIB, &[0, second]).limit.borrow();
+    assert_eq!((limit(8 * MIB), limit(64 * MIB)), (None, Some(32 * MIB)));
+}
+
 #[test]
 fn the_next_pass_has_each_written_chunk_once() {
     let now = Instant::now();

@@ -18,7 +18,7 @@ pub(crate) struct ResyncProgress {
     pub(crate) bytes_done: u64,
     /// Bytes of all chunks known so far. `bytes_done <= bytes_total`.
     pub(crate) bytes_total: u64,
-    /// Estimated remaining time. `None` until the pass has made progress, and while it waits.
+    /// Estimated remaining time. `None` without progress, while the pass waits, or past its size.
     pub(crate) eta: Option<Duration>,
     /// Why the resync waits for disk space, if it does.
     pub(crate) obstacle: Option<SpaceObstacle>,
@@ -56,6 +56,8 @@ struct Pass {
     done: u64,
     /// Progress of the current step.
     step: u64,
+    /// The pass has exceeded its announced size, so its end is unknown.
+    is_underestimated: bool,
 }
 
 /// The totals of a finished resync.
@@ -88,20 +90,27 @@ impl std::fmt::Debug for ResyncMetrics {
     }
 }
 
+impl Pass {
+    const fn new(began: Instant, total: u64) -> Self {
+        Self { began, total, done: 0, step: 0, is_underestimated: false }
+    }
+}
+
 impl ResyncCounters {
     const fn new(now: Instant) -> Self {
-        let pass = Pass { began: now, total: 0, done: 0, step: 0 };
+        let pass = Pass::new(now, 0);
         Self { began: now, logged: now, received: 0, total: 0, pass, obstacle: None }
     }
 
     fn progress(&self, now: Instant) -> ResyncProgress {
-        let Pass { began, total, done, step } = self.pass;
+        let Pass { began, total, done, step, is_underestimated } = self.pass;
         let done = (done + step).min(total);
         let left = total - done;
         let eta = now.duration_since(began).as_millis() * u128::from(left);
         let eta = eta.checked_div(u128::from(done));
         let eta = eta.map(|ms| Duration::from_millis(u64::try_from(ms).unwrap_or(u64::MAX)));
-        let (obstacle, eta) = (self.obstacle, eta.filter(|_| self.obstacle.is_none()));
+        let obstacle = self.obstacle;
+        let eta = eta.filter(|_| obstacle.is_none() && !is_underestimated);
         ResyncProgress { bytes_done: self.total - left, bytes_total: self.total, eta, obstacle }
     }
 }
@@ -138,7 +147,7 @@ impl ProgressMeter {
         {
             let mut count = self.count.lock();
             count.total = count.total.max(bytes);
-            count.pass = Pass { began: Instant::now(), total: bytes, done: 0, step: 0 };
+            count.pass = Pass::new(Instant::now(), bytes);
         }
         self.publish();
     }
@@ -156,6 +165,7 @@ impl ProgressMeter {
             count.pass.done += bytes;
             count.pass.step = 0;
             // The announced size of a large pass is an estimate.
+            count.pass.is_underestimated |= count.pass.done > count.pass.total;
             count.pass.total = count.pass.total.max(count.pass.done);
             count.total = count.total.max(count.pass.total);
         }
@@ -243,7 +253,7 @@ mod tests {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let mut count = ResyncCounters::new(start);
         count.total = 1000;
-        count.pass = Pass { began: start + second, total: 400, done: 0, step: 0 };
+        count.pass = Pass::new(start + second, 400);
         assert_eq!(count.progress(start + 2 * second).eta, None);
         count.pass.step = 100;
         let quarter = count.progress(start + 2 * second);
@@ -276,6 +286,7 @@ mod tests {
         let meter = ProgressMeter::new(ShardId(0));
         meter.begin_pass(0);
         meter.finish_step(500);
+        assert_eq!(meter.subscribe().borrow().unwrap().eta, None);
         assert_eq!(meter.end().bytes, 500);
     }
 
