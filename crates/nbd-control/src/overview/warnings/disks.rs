@@ -65,14 +65,21 @@ fn slow_read_ms(facts: &v1::NodeFacts) -> Option<u64> {
     latest.iter().copied().min().filter(|shortest| *shortest >= SLOW_READ_MS)
 }
 
+const FILE_LIMIT_ADVICE: &str = "delete or trim volumes; the data file is as large as ext4 or \
+     `ulimit -f` allows, so the rest of the disk needs XFS, and no such limit";
+
 fn stalled_resync(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
     let waits = |shard: &v1::NodeShard| Some(shard.status.as_ref()?.resync?.waits_for_space);
     let shard = reply.shards.iter().find(|shard| waits(shard) == Some(true))?.shard;
     let message = format!("the resync of shard {shard} on {node} waits for disk space");
-    let advice = format!(
-        "delete other files on {node}, or grow its file system; if the disk is large enough, check \
-         `nbdctl node ok-to-stop {node}`, and restart the node with an empty data directory"
-    );
+    let advice = match reply.is_limited_by_file_size {
+        true => FILE_LIMIT_ADVICE.to_owned(),
+        false => format!(
+            "delete other files on {node}, or grow its file system; if the disk is large enough, \
+             check `nbdctl node ok-to-stop {node}`, and restart the node with an empty data \
+             directory"
+        ),
+    };
     Some(warning("resync_lacks_space", Some(node), message, advice))
 }
 
@@ -82,8 +89,7 @@ fn space(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
         let left = human::amount(reply.writable_bytes);
         let message = format!("the disk of {node} is nearly full: {left} is left for new data");
         let advice = if reply.is_limited_by_file_size {
-            "delete or trim volumes; the data file is as large as ext4 or `ulimit -f` allows, so \
-             the rest of the disk needs XFS, and no such limit"
+            FILE_LIMIT_ADVICE
         } else if reply.disk_free_bytes < CHECKPOINT_BYTES_MIN && !reply.has_spare_file {
             "delete other files on this file system first, or grow it: deleting volumes or \
              snapshots frees nothing while it is completely full"
