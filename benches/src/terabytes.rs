@@ -17,7 +17,7 @@ use nbd_testkit::{Cluster, ConnectOptions, NbdClient, Snapshots, wait_until};
 
 use crate::Paths;
 use crate::bounds::Bound;
-use crate::counters::{Disk, bytes_written_by};
+use crate::counters::{Counters, Disk, bytes_written_by};
 use crate::programs::Programs;
 use crate::server::CLUSTER;
 use crate::side_by_side::{SideBySide, in_turn};
@@ -128,7 +128,8 @@ fn measure(size: u64, paths: &Paths) -> Result<[f64; ROWS.len()]> {
     (0..COMPARISONS).try_for_each(|_| node.compare(&new, &old))?;
     let comparison = (node.cpu_ms() - before) / f64::from(COMPARISONS);
 
-    let (checkpoint, idle) = (node.kib_of_empty_checkpoint()?, node.kib_while_idle()?);
+    let checkpoint = node.kib_of_empty_checkpoint(&Disk::of(&paths.dir)?)?;
+    let idle = node.kib_while_idle()?;
     let memory = node.memory_mib();
     node.cluster.node_mut().kill_9();
     node.cluster.node_mut().start();
@@ -212,15 +213,21 @@ impl Node {
         Ok(longest)
     }
 
-    fn kib_of_empty_checkpoint(&self) -> Result<f64> {
+    /// Asks the disk, because the count of a process has the whole of each large page it dirties.
+    fn kib_of_empty_checkpoint(&self, disk: &Disk) -> Result<f64> {
+        let written_kib = || match Counters::read(disk, &[])?.disk {
+            Some(io) => Ok(io.bytes_written / 1024.0),
+            None => self.written_kib(),
+        };
         let checkpoints = || self.cluster.at(0).metric("checkpoint_seconds_count").unwrap_or(0.0);
         let name = create_in_shard(&self.api, 1, "empty", EMPTY_BYTES);
         let mut client = self.cluster.at(0).connect(&name)?;
         self.wait_until_idle();
-        let (count, written) = (checkpoints(), self.written_kib()?);
+        disk.sync()?;
+        let (count, written) = (checkpoints(), written_kib()?);
         (0..EMPTY_BYTES / GIB / 2).try_for_each(|at| client.trim(2 * at * GIB, 2 * GIB))?;
         self.wait_until_idle();
-        Ok((self.written_kib()? - written) / (checkpoints() - count))
+        Ok((written_kib()? - written) / (checkpoints() - count))
     }
 
     fn kib_while_idle(&self) -> Result<f64> {
