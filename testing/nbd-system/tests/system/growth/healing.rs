@@ -121,16 +121,15 @@ mod long {
             .start();
         let operator = automatic(&mut cluster, "auto");
         fill(cluster.at(0), "v", 56, 1);
-        let d = cluster.add_node("d", &["--capacity=64MiB"]);
         cluster.at_mut(2).kill_9();
         cluster.at_mut(2).set_data_directory(&disk.path().join("data"));
         cluster.at_mut(2).spawn();
+        // With a target at hand, the planner could replace the lost replica before it has joined.
+        wait_until("the new disk to join", || {
+            cluster.at(2).stderr().contains("joining under a new id")
+        });
+        let d = cluster.add_node("d", &["--capacity=64MiB"]);
         wait_for_voters(&operator, 0, &["a", "b", "d"]);
-        assert!(
-            cluster.at(2).stderr().contains("joining under a new id"),
-            "{}",
-            cluster.at(2).tail()
-        );
         assert_filled(cluster.at(d), "v", 1);
     }
 
