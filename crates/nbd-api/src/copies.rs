@@ -17,6 +17,9 @@ pub const ENCRYPTION_LABEL: &str = "cinderblock/encryption";
 /// On a standby: its source.
 pub const STANDBY_OF_LABEL: &str = "cinderblock/standby-of";
 
+/// On an unfinished volume: how far its restore has come.
+pub const RESTORE_PROGRESS_LABEL: &str = "cinderblock/restored-until";
+
 /// On the base snapshot of backups: the ID of the repository.
 pub const BACKUP_LABEL: &str = "cinderblock/backup";
 

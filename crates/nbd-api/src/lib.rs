@@ -79,7 +79,7 @@ pub use cluster::{
 };
 pub use copies::{
     BACKUP_LABEL, CopyAges, CopyKind, DELETED_LABEL, ENCRYPTION_LABEL, LAST_BACKUP_LABEL,
-    LAST_MIRROR_LABEL, LastCopy, MIRROR_LABEL, STANDBY_OF_LABEL,
+    LAST_MIRROR_LABEL, LastCopy, MIRROR_LABEL, RESTORE_PROGRESS_LABEL, STANDBY_OF_LABEL,
 };
 pub use fill::{BeginFill, EndFill, Fill, FillKind};
 pub use history::{Event, Events, History, HistoryPoint, HistoryRange};

@@ -6,6 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use nbd_client::content::is_zero;
@@ -22,6 +23,8 @@ use super::verify::nonzero_ranges;
 /// Each chunk has one bit, so a TiB takes 2 MiB. A list of scattered ranges could take 128 MiB.
 #[derive(Debug)]
 pub(super) struct Ranges {
+    /// No chunk below this offset is included.
+    start: u64,
     end: u64,
     /// All chunks beyond these words are included.
     words: Vec<u64>,
@@ -46,11 +49,11 @@ pub(super) struct Comparison {
 
 impl Ranges {
     pub(super) const fn up_to(end: u64) -> Self {
-        Self { end, words: Vec::new() }
+        Self { start: 0, end, words: Vec::new() }
     }
 
     pub(super) fn none(end: u64) -> Self {
-        Self { end, words: vec![0; to_usize(end.div_ceil(64 * CHUNK_BYTES))] }
+        Self { start: 0, end, words: vec![0; to_usize(end.div_ceil(64 * CHUNK_BYTES))] }
     }
 
     /// Adds the chunks that `range` touches before the end.
@@ -66,10 +69,16 @@ impl Ranges {
         }
     }
 
+    /// Drops the whole chunks below `offset`.
+    pub(super) fn skip_to(&mut self, offset: u64) {
+        self.start = self.start.max(offset - offset % CHUNK_BYTES);
+    }
+
     pub(super) fn contains(&self, offset: u64) -> bool {
         let chunk = offset / CHUNK_BYTES;
         let word = self.words.get(to_usize(chunk / 64));
-        offset < self.end && word.is_none_or(|word| (word >> (chunk % 64)) & 1 == 1)
+        (self.start..self.end).contains(&offset)
+            && word.is_none_or(|word| (word >> (chunk % 64)) & 1 == 1)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -78,7 +87,7 @@ impl Ranges {
 
     /// The ranges in ascending order. None touches another.
     pub(super) fn iter(&self) -> impl Iterator<Item = Range<u64>> {
-        let mut at = 0;
+        let mut at = self.start;
         std::iter::from_fn(move || {
             let start = self.seek(at, true);
             at = self.seek(start, false);
@@ -134,20 +143,43 @@ impl Comparison {
     /// Reads all of `ranges`, and writes nothing. Past its end, the target counts as zeroes.
     pub(super) async fn find(&self, ranges: &Ranges) -> Result<Difference> {
         let mut difference = Difference::none(ranges.end);
-        self.run(ranges, false, |part| difference.add(part)).await?;
+        self.begin(ranges);
+        self.run(ranges, false, None, |part| difference.add(part)).await?;
         Ok(difference)
     }
 
     /// Gives the target the source's content in `ranges`. Returns how many bytes it has written.
     pub(super) async fn correct(&self, ranges: &Ranges) -> Result<u64> {
         let mut bytes = 0;
-        self.run(ranges, true, |part| bytes += part.len).await?;
+        self.begin(ranges);
+        self.run(ranges, true, None, |part| bytes += part.len).await?;
         Ok(bytes)
     }
 
-    async fn run(&self, ranges: &Ranges, writes: bool, found: impl FnMut(Piece)) -> Result<()> {
+    /// Begins a phase of the progress.
+    pub(super) fn begin(&self, ranges: &Ranges) {
+        self.copy_state.progress.begin(ranges.start + ranges.bytes(), ranges.start);
+    }
+
+    /// Like [`Self::correct`], after [`Self::begin`]. If it stops at `deadline`, it returns the
+    /// offset below which all is corrected.
+    pub(super) async fn correct_until(
+        &self,
+        ranges: &Ranges,
+        deadline: Option<Instant>,
+    ) -> Result<Option<u64>> {
+        self.run(ranges, true, deadline, drop).await
+    }
+
+    async fn run(
+        &self,
+        ranges: &Ranges,
+        writes: bool,
+        deadline: Option<Instant>,
+        found: impl FnMut(Piece),
+    ) -> Result<Option<u64>> {
         let mut tasks = JoinSet::new();
-        let result = self.run_with(&mut tasks, ranges, writes, found).await;
+        let result = self.run_with(&mut tasks, ranges, writes, deadline, found).await;
         // A task that still runs could write after the caller has asked `has_written`.
         tasks.shutdown().await;
         result
@@ -158,12 +190,18 @@ impl Comparison {
         tasks: &mut JoinSet<Result<Vec<Piece>>>,
         ranges: &Ranges,
         writes: bool,
+        deadline: Option<Instant>,
         mut found: impl FnMut(Piece),
-    ) -> Result<()> {
-        self.copy_state.progress.begin(ranges.bytes(), 0);
-        for Range { start, end } in ranges.iter() {
+    ) -> Result<Option<u64>> {
+        let mut stopped_at = None;
+        'ranges: for Range { start, end } in ranges.iter() {
             let mut planner = Planner::new(self.source.clone(), start, end);
             while let Some(piece) = planner.next().await? {
+                // Each call corrects at least one piece.
+                if !tasks.is_empty() && deadline.is_some_and(|it| it <= Instant::now()) {
+                    stopped_at = Some(piece.offset);
+                    break 'ranges;
+                }
                 while let Some(result) = tasks.try_join_next() {
                     result.context("compare")??.into_iter().for_each(&mut found);
                 }
@@ -183,7 +221,7 @@ impl Comparison {
         while let Some(result) = tasks.join_next().await {
             result.context("compare")??.into_iter().for_each(&mut found);
         }
-        Ok(())
+        Ok(stopped_at)
     }
 
     /// The bytes of `piece` that lie within the target.
@@ -277,6 +315,20 @@ mod tests {
         assert!(ranges.contains(end - 1) && !ranges.contains(end));
         assert!(Ranges::up_to(end).iter().eq(std::iter::once(0..end)));
         assert!(Ranges::up_to(0).is_empty() && Ranges::none(end).is_empty());
+    }
+
+    #[test]
+    fn skipped_chunks_are_gone() {
+        let end = 200 * CHUNK_BYTES;
+        let mut some = Ranges::none(end);
+        some.add(CHUNK_BYTES..end);
+        for mut ranges in [some, Ranges::up_to(end)] {
+            ranges.skip_to(70 * CHUNK_BYTES + 1);
+            assert!(ranges.iter().eq(std::iter::once(70 * CHUNK_BYTES..end)));
+            assert!(!ranges.contains(70 * CHUNK_BYTES - 1) && ranges.contains(70 * CHUNK_BYTES));
+            ranges.skip_to(end);
+            assert!(ranges.is_empty());
+        }
     }
 
     #[test]

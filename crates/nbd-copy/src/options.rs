@@ -29,6 +29,12 @@ pub struct CopyOptions {
 }
 
 impl CopyOptions {
+    /// How often a copy records its progress in the cluster. One that gives up sooner is
+    /// interrupted more often.
+    pub(super) fn progress_interval(&self) -> Duration {
+        self.retry_for.clamp(Duration::from_secs(1), Duration::from_secs(60))
+    }
+
     pub(super) fn remote_config(
         &self,
         volume: &ExportName,

@@ -4,8 +4,10 @@
 //! - `groups`: warns if the chosen backups mix groups.
 //! - `volume`: plans and carries out the restore of one volume.
 //! - `refill`: writes what differs into an existing volume.
+//! - `bookmark`: records the progress for the next run.
 //! - `marked`: restores into a cluster below format level 7.
 
+mod bookmark;
 mod groups;
 mod marked;
 mod refill;

@@ -280,7 +280,11 @@ pub(super) async fn update(
 
 /// Describes an update. The cluster hears of backups and standby copies only by their labels.
 fn change_event(before: &v1::Volume, after: &v1::Volume) -> Option<Event> {
-    let differs = |label: &&String| before.labels.get(*label) != after.labels.get(*label);
+    // A restore records its progress each minute, which would displace other events.
+    let differs = |label: &&String| {
+        *label != nbd_api::RESTORE_PROGRESS_LABEL
+            && before.labels.get(*label) != after.labels.get(*label)
+    };
     let changed = BTreeMap::from_iter(
         before
             .labels

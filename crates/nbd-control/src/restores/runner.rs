@@ -48,7 +48,7 @@ struct Outages(u32);
 
 impl Outages {
     /// Counts the outage of an attempt that has written these many bytes. Only writes are progress,
-    /// because the next attempt reads and compares from the start.
+    /// because the next attempt may have to compare the same data again.
     fn allow_retry(&mut self, written: u64) -> bool {
         self.0 = if written > 0 { 1 } else { self.0 + 1 };
         self.0 < ATTEMPTS_MAX

@@ -5,7 +5,7 @@
 //! whatever has happened to either volume since. A part is never complete, and an earlier release
 //! deletes it like any other leftover.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nbd_api::Snapshot;
 use nbd_model::limits::{CHUNK_BYTES, SNAPSHOTS_PER_VOLUME_MAX};
@@ -16,9 +16,6 @@ use crate::failure::Failure;
 use crate::failure::FailureKind::Conflict;
 use crate::standby::ORIGIN_LABEL;
 use crate::writer::Writer;
-
-/// The least and the greatest time between two parts.
-const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// The free snapshots that each volume needs, so that parts never take the last one of a round.
 const FREE_SNAPSHOTS_MIN: usize = 4;
@@ -78,8 +75,7 @@ impl<'a> Parts<'a> {
     /// Takes a part if one is due. `copy` must have started all pieces below `offset`.
     pub(super) async fn reach(&mut self, offset: u64, copy: &mut RangeCopy) -> Result<(), Failure> {
         let (cluster, end) = (self.standby.cluster, offset - offset % CHUNK_BYTES);
-        // A round that gives up sooner is interrupted more often.
-        let interval = cluster.options.retry_for.clamp(INTERVAL.0, INTERVAL.1);
+        let interval = cluster.options.progress_interval();
         // Below its end, the round still lists the changes since the earlier part.
         let is_due = |(at, _): &(Instant, u64)| end > self.end && at.elapsed() >= interval;
         let Some((tried_at, before)) = self.tried.filter(is_due) else { return Ok(()) };

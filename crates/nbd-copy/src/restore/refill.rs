@@ -10,6 +10,7 @@ use nbd_api::{ChangedRange, RangeKind, Snapshot};
 use nbd_api_client::requests;
 use nbd_model::limits::{CHUNK_BYTES, to_usize};
 
+use super::bookmark::Bookmark;
 use super::saved::{Image, SavedVolume};
 use super::volume::Restore;
 use crate::backup_image::Base;
@@ -34,6 +35,7 @@ pub(super) struct Refill<'a> {
     restore: &'a Restore<'a>,
     saved: &'a SavedVolume,
     pub(super) writer: Writer<'a>,
+    pub(super) bookmark: Bookmark<'a>,
     /// The content at the start of this run.
     present: Snapshot,
     /// Whether `present` goes before the first write.
@@ -55,7 +57,7 @@ impl<'a> Refill<'a> {
     pub(super) fn new(
         restore: &'a Restore<'a>,
         saved: &'a SavedVolume,
-        writer: Writer<'a>,
+        (writer, bookmark): (Writer<'a>, Bookmark<'a>),
         mut snapshots: Vec<Snapshot>,
         (name, drops_present): (&str, bool),
     ) -> Result<Self, Failure> {
@@ -67,6 +69,7 @@ impl<'a> Refill<'a> {
             restore,
             saved,
             writer,
+            bookmark,
             present,
             drops_present,
             others,
@@ -102,7 +105,8 @@ impl<'a> Refill<'a> {
             ranges.add(self.present.size..base.snapshot.size);
             source = Endpoint::Backup(image.scattered());
         }
-        let steps = self.plan(&source, ranges).await?;
+        ranges.skip_to(self.bookmark.start);
+        let (zeroes, rest) = self.plan(&source, ranges).await?;
         if self.drops_present {
             cluster.delete_snapshot(&self.present, true).await?;
         }
@@ -114,20 +118,37 @@ impl<'a> Refill<'a> {
             self.has_changed |= !is_refused;
             resized?;
         }
-        for ranges in &steps {
-            let comparison = self.comparison(&source);
-            let corrected = comparison.correct(ranges).await;
-            self.has_changed |= comparison.has_written();
-            corrected?;
-        }
+        let comparison = self.comparison(&source);
+        let corrected = self.correct(&comparison, zeroes, rest).await;
+        self.has_changed |= comparison.has_written();
+        corrected?;
         if cluster.options.verify {
             verify::require_equal(&self.saved.open()?, &self.writer.endpoint, progress).await?;
         }
         Ok(None)
     }
 
-    /// Deletes the snapshot of this run, unless `keeps_present` is set.
+    /// Zeroes come first, because they free space. Progress is recorded only after them.
+    async fn correct(
+        &mut self,
+        comparison: &Comparison,
+        zeroes: Option<Ranges>,
+        mut rest: Ranges,
+    ) -> Result<(), Failure> {
+        if let Some(zeroes) = zeroes {
+            comparison.correct(&zeroes).await?;
+        }
+        comparison.begin(&rest);
+        while let Some(offset) = comparison.correct_until(&rest, self.bookmark.due).await? {
+            rest.skip_to(offset);
+            self.bookmark.record(offset).await;
+        }
+        Ok(())
+    }
+
+    /// Cleans up after the fill. Deletes the snapshot of this run, unless `keeps_present` is set.
     pub(super) async fn tidy(&self, keeps_present: bool) {
+        self.bookmark.remove().await;
         if !keeps_present {
             self.restore.cluster.discard(&self.present, false).await;
         }
@@ -171,18 +192,21 @@ impl<'a> Refill<'a> {
         Comparison::new(&Arc::new(CopyState::new(target, progress, false)), source)
     }
 
-    /// The ranges to correct, in their order. Fails if they do not fit, or if a damaged backup
-    /// would cost content that no snapshot keeps. Writes nothing.
-    async fn plan(&self, source: &Endpoint, ranges: Ranges) -> Result<Vec<Ranges>, Failure> {
+    /// The ranges to zero, if they are known, and the other ranges to correct. Fails if they do not
+    /// fit, or if a damaged backup would cost content that no snapshot keeps. Writes nothing.
+    async fn plan(
+        &self,
+        source: &Endpoint,
+        ranges: Ranges,
+    ) -> Result<(Option<Ranges>, Ranges), Failure> {
         let free = self.writer.confirm().await?.writable.unwrap_or(u64::MAX);
         let is_last_copy = self.drops_present && !self.present.name.starts_with(TEMPORARY);
         if !is_last_copy && self.surely_fits(source, &ranges, free).await? {
-            return Ok(vec![ranges]);
+            return Ok((None, ranges));
         }
         let difference = self.comparison(source).find(&ranges).await?;
         self.require_space(self.needed_bytes(&difference).await?).await?;
-        // Zeroes come first, because they free space.
-        Ok(vec![difference.zeroes, difference.data])
+        Ok((Some(difference.zeroes), difference.data))
     }
 
     /// Whether `ranges` fit even if all their data differs. Reads no data.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use nbd_access::RULE_PREFIX;
 use nbd_api::kubernetes::CLAIM_LABEL;
 use nbd_api::{
-    CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, Labels, MIRROR_LABEL, STANDBY_OF_LABEL, Volume,
-    VolumeSettings,
+    CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, Labels, MIRROR_LABEL, RESTORE_PROGRESS_LABEL,
+    STANDBY_OF_LABEL, Volume, VolumeSettings,
 };
 use nbd_backup::{Backup, Deletions, Leases, Repository};
 use nbd_service::units::parse_age;
@@ -162,9 +162,10 @@ impl Options {
     }
 }
 
-/// Whether a label records the backups or the standby of one volume. No other may inherit it.
+/// Whether a label records the copies of one volume. No other may inherit it.
 pub(super) fn is_copy_record(label: &str) -> bool {
     [LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, RESTORED_LABEL, STANDBY_OF_LABEL].contains(&label)
+        || label == RESTORE_PROGRESS_LABEL
         || label.starts_with(MIRROR_LABEL) && label != CopyKind::Mirror.max_age_label()
 }
 

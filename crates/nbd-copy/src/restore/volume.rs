@@ -15,6 +15,7 @@ use nbd_api::{
 };
 use nbd_model::limits::LABELS_MAX;
 
+use super::bookmark::Bookmark;
 use super::marked::{Content, own_schedule, unfinished_description};
 use super::refill::{Refill, TEMPORARY};
 use super::saved::{Image, SavedVolume, is_copy_record};
@@ -25,7 +26,7 @@ use crate::fill::{self, Rival};
 use crate::managed::ManagedCluster;
 use crate::progress::Progress;
 use crate::snapshots::unique_name;
-use crate::{engine, human, standby, verify, writer};
+use crate::{human, standby, verify, writer};
 
 const FENCE_HINT: &str =
     "`nbdctl volume fence` takes the volume from a device that has lost its connection";
@@ -252,10 +253,11 @@ impl Restore<'_> {
             return self.create_marked(saved).await;
         };
         self.note_rules(&volume);
+        let mut bookmark = Bookmark::new(cluster, saved, &volume.labels, &begin.writer);
         let (writer, source) = (cluster.attach_filler(volume, &begin.writer).await?, saved.open()?);
         let filled = async {
             self.reach(Milestone::Begun { is_resumed: false }).await?;
-            engine::copy_all(&source, &writer.endpoint, progress).await?;
+            bookmark.copy(&source, &writer.endpoint).await?;
             if cluster.options.verify {
                 verify::require_equal(&source, &writer.endpoint, progress).await?;
             }
@@ -266,6 +268,7 @@ impl Restore<'_> {
         if let Err(failure) = filled.await {
             return Err(writer.explain(failure).await);
         }
+        bookmark.remove().await;
         self.summarize(saved, started_at);
         Ok(())
     }
@@ -289,6 +292,8 @@ impl Restore<'_> {
         let begin = BeginFill { keep_as: Some(name.clone()), ..begin };
         let is_begun = fill::is_begun(&volume, FillKind::Restore, &saved.image_id());
         let rival = if is_begun { self.rival } else { Rival::Yield };
+        let mut bookmark = Bookmark::new(cluster, saved, &volume.labels, &begin.writer);
+        bookmark.inherit(saved, &volume).await;
         let writer = match cluster.fill(&volume, begin, rival).await {
             Ok(Some(writer)) => writer,
             Ok(None) => {
@@ -310,7 +315,8 @@ impl Restore<'_> {
         let kept_id = writer.volume.fill.as_ref().and_then(|fill| fill.snapshot.as_ref());
         let kept = snapshots.iter().find(|it| Some(&it.id) == kept_id).cloned();
         let kept = kept.filter(|_| keeps_previous || !was_whole);
-        let mut refill = Refill::new(self, saved, writer, snapshots, (&name, !keeps_previous))?;
+        let mut refill =
+            Refill::new(self, saved, (writer, bookmark), snapshots, (&name, !keeps_previous))?;
         let saved_as = if keeps_previous { Some(name) } else { kept.clone().map(|it| it.name) };
         let completed = async {
             self.reach(Milestone::Begun { is_resumed: is_begun }).await?;

@@ -210,6 +210,96 @@ fn the_nbd_server_of_another_cluster_leaves_the_volume_open() {
 mod long {
     use super::*;
 
+    const PROGRESS_LABEL: &str = "cinderblock/restored-until";
+
+    /// A restore of this many chunks takes at least 6 s at the rate of [`Site::interrupt`].
+    const LARGE: u64 = 768;
+
+    impl Site {
+        /// The offset up to which a restore has recorded its progress.
+        fn restored_until(&self) -> Option<u64> {
+            let labels = self.labels();
+            labels[PROGRESS_LABEL].as_str()?.split(' ').next()?.parse().ok()
+        }
+
+        /// Kills a restore once it has recorded new progress, and returns that progress.
+        fn interrupt(&self, line: &str) -> u64 {
+            let running = self.pause_after_fill(self.command(&format!("{line} --retry-for=1s")));
+            let before = self.labels()[PROGRESS_LABEL].clone();
+            self.api.limit("db", 0, 8 << 20);
+            running.proceed();
+            wait_until("new progress", || self.labels()[PROGRESS_LABEL] != before);
+            running.kill();
+            self.wait_idle();
+            self.api.limit("db", 0, 0);
+            self.restored_until().unwrap()
+        }
+
+        /// Runs a restore to its end, and returns how many bytes of the volume it has compared.
+        fn compared_by(&self, line: &str) -> u64 {
+            let metric = "nbd_request_bytes_total{op=\"read\"}";
+            let before = self.cluster.front().metric(metric).unwrap();
+            self.run(line, 0, "restored 1 volume");
+            assert_eq!(self.restored_until(), None);
+            // The writer also reads single sectors, to check its right.
+            (self.cluster.front().metric(metric).unwrap() - before) as u64 / CHUNK * CHUNK
+        }
+    }
+
+    // Bug: a resumed restore downloaded and compared all data again, so it might never end.
+    #[test]
+    fn a_resumed_restore_skips_what_earlier_runs_have_finished() {
+        let site = start(LARGE);
+        let (_, backup) = site.back_up();
+        site.api.delete_volume("db");
+        let first = site.interrupt("restore r");
+        // A run that dies before its first write must hand the progress on.
+        site.pause_after_fill(site.command("restore r")).kill();
+        assert_eq!(site.restored_until(), Some(first));
+        assert!(site.compared_by("restore r") <= LARGE * CHUNK - first && first > 0);
+        assert!(site.read("ro") == backup);
+
+        site.scribble(0..LARGE, 2);
+        let newer = site.read("ro");
+        site.wait_idle();
+        let first = site.interrupt("restore r --overwrite");
+        let second = site.interrupt("restore r --overwrite");
+        assert!(0 < first && first < second, "{first} {second}");
+        assert_eq!(site.compared_by("restore r --overwrite"), LARGE * CHUNK - second);
+        assert!(site.read("ro") == backup && site.read(&site.snapshot_names()[0]) == newer);
+    }
+
+    #[test]
+    fn the_progress_of_a_restore_is_void_after_any_other_change() {
+        let site = start(LARGE);
+        let (older, backup) = site.back_up();
+        site.scribble(0..LARGE, 2);
+        site.back_up();
+        site.run("snapshot purge db --force", 0, "");
+        let line = format!("restore r db --overwrite --at {older}");
+        fs::write(site.cluster.directory().join("image"), vec![7; 1 << 20]).unwrap();
+        let other_copies = ["restore r --overwrite --verify", "import image db --overwrite"];
+        for other in other_copies.map(Some).into_iter().chain([None]) {
+            site.scribble(0..LARGE, 3);
+            site.interrupt(&line);
+            match other {
+                Some(other) => {
+                    site.gate.pause(&mut site.command(other), RELEASE, 0).unwrap().kill()
+                }
+                None => {
+                    site.run("volume release db", 0, "");
+                    site.scribble(0..1, 4);
+                }
+            }
+            // The volume is unfinished with the same backup again, and still has the label.
+            site.pause_after_fill(site.command(&line)).kill();
+            assert!(site.restored_until().is_some(), "{other:?}");
+            assert_eq!(site.compared_by(&line), LARGE * CHUNK, "{other:?}");
+            assert!(site.read("ro") == backup, "{other:?}");
+            site.wait_idle();
+        }
+    }
+
     #[test]
     fn a_kill_at_each_step_costs_neither_content_nor_a_rule() {
         let site = start(16);

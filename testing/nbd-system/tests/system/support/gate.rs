@@ -113,6 +113,11 @@ impl Paused {
         result_of(self.child)
     }
 
+    /// Delivers the message, and lets the command run on.
+    pub(crate) fn proceed(&self) {
+        self.release.send(()).unwrap();
+    }
+
     /// Like [`Self::finish`], but breaks the connection instead of delivering the message.
     pub(crate) fn lose(self) -> (i32, String) {
         drop(self.release);
