@@ -20,6 +20,9 @@ use crate::{ControlApi, human, standby};
 /// Precedes the writer ID in the field `holder` of a volume.
 pub(super) const HOLDER_PREFIX: &str = "writer ";
 
+/// How often a writer attaches again to repeat one step of a shrink.
+const RESUMES_MAX: u32 = 3;
+
 pub(super) struct Writer<'a> {
     pub(super) cluster: &'a ManagedCluster,
     /// The volume as it was before the attach.
@@ -70,7 +73,7 @@ impl<'a> Writer<'a> {
         size: u64,
         rollback_size: Option<u64>,
     ) -> Result<(), Failure> {
-        let mut branch = None;
+        let (mut branch, mut conflicts) = (None, 0);
         loop {
             let now = self.endpoint.size();
             // The control API checks the holder, but the log checks only the size from which a
@@ -84,12 +87,22 @@ impl<'a> Writer<'a> {
                 }
             }
             let force = size < now;
-            let volume = self.resize_step(ResizeVolume { size, force }, branch).await?;
+            let resized = match self.resize_step(ResizeVolume { size, force }, branch.clone()).await
+            {
+                // The volume has no holder while the writer's connection is lost.
+                Err(it) if it.kind() == Conflict && branch.is_some() && conflicts < RESUMES_MAX => {
+                    None
+                }
+                result => Some(result?),
+            };
             self.endpoint = self.cluster.resume_writer(&self.volume, &self.id).await??;
-            if !force || volume.size <= size {
-                return Ok(());
+            match resized {
+                Some(volume) if !force || volume.size <= size => return Ok(()),
+                Some(volume) => {
+                    (branch, conflicts) = (Some(standby::branch(&volume).to_owned()), 0)
+                }
+                None => conflicts += 1,
             }
-            branch = Some(standby::branch(&volume).to_owned());
         }
     }
 

@@ -236,6 +236,7 @@ mod long {
         }
 
         /// Runs a restore to its end, and returns how many bytes of the volume it has compared.
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a counter")]
         fn compared_by(&self, line: &str) -> u64 {
             let metric = "nbd_request_bytes_total{op=\"read\"}";
             let before = self.cluster.front().metric(metric).unwrap();
@@ -267,6 +268,35 @@ mod long {
         assert!(0 < first && first < second, "{first} {second}");
         assert_eq!(site.compared_by("restore r --overwrite"), LARGE * CHUNK - second);
         assert!(site.read("ro") == backup && site.read(&site.snapshot_names()[0]) == newer);
+    }
+
+    // Bug: a lost connection left the volume without a holder, and the next step gave up.
+    #[test]
+    fn a_restore_shrinks_in_steps_and_outlasts_a_restart_between_them() {
+        const GIB: u64 = 1 << 30;
+        let disk = match SmallDisk::mount(16 * GIB) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let mut site = prepare(Site::on(&disk), 16);
+        let (_, backup) = site.back_up();
+        site.run("snapshot purge db --force", 0, "");
+        site.resize(12 * GIB);
+        let mut client = site.cluster.front().connect("db").unwrap();
+        (0..12).for_each(|at| client.write_zeroes(at * GIB, GIB, true).unwrap());
+        client.disconnect().unwrap();
+        // A clean stop stores all chunks, and only stored ones need steps.
+        let restart = |site: &mut Site| {
+            assert!(site.cluster.node_mut().terminate().success());
+            site.cluster.node_mut().start();
+            site.cluster.wait_until_serving();
+            site.wait_idle();
+        };
+        restart(&mut site);
+        let restore = site.gate.pause(&mut site.command("restore r --overwrite"), "&branch=", 0);
+        restart(&mut site);
+        let (code, errors) = restore.expect("a second step").finish();
+        assert!(code == 0 && site.read("ro") == backup, "{errors}");
     }
 
     #[test]
