@@ -14,10 +14,6 @@ pub const MUTATIONS_IN_FLIGHT_MAX: usize = 256;
 /// The parts of a trim or write-zeroes have this length. Only extended headers allow a longer one.
 pub const RANGE_PART_BYTES: u64 = 4 << 30;
 
-/// Maximum parts of a trim or write-zeroes in flight. Each may wait for a checkpoint, and the
-/// connection stops reading if the oldest one falls a whole window behind.
-pub const RANGE_PARTS_MAX: u64 = 4;
-
 /// Maximum queued events of an attachment that answer no request: its end, a trace request, and a
 /// grant of credit between two revocations.
 pub const NOTIFICATIONS_MAX: usize = 5;

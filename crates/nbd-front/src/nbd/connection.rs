@@ -494,8 +494,8 @@ impl Connection {
     /// Decodes and starts buffered requests. Returns `true` if more may be ready.
     async fn process_input(&mut self) -> Result<bool, ConnectionError> {
         for _ in 0..BATCH_REQUESTS_MAX {
-            if self.in_flight.has_rests() {
-                Box::pin(self.continue_ranges()).await?;
+            if self.in_flight.is_part_due() {
+                Box::pin(self.continue_range()).await?;
             }
             match &mut self.stage {
                 Stage::Closing | Stage::Size(_) | Stage::Budget { .. } => return Ok(false),
@@ -755,9 +755,7 @@ fn cost(command: &Command) -> (usize, u64) {
             (usize::try_from(last - first + 1).unwrap_or(usize::MAX), len)
         }
         Command::Read { len, .. } => (0, len),
-        Command::Trim { offset, len } | Command::WriteZeroes { offset, len, .. } => {
-            (range::first_parts(offset, len).len(), 0)
-        }
+        Command::Trim { .. } | Command::WriteZeroes { .. } => (1, 0),
         Command::BlockStatus { len, req_one, .. } => (0, status_bytes(len, req_one)),
         _ => (0, 0),
     }

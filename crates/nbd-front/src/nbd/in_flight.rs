@@ -3,19 +3,32 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
+use nbd_model::limits::CHUNK_BYTES;
 use nbd_proto::{CommandKind, NbdError, ReplyTo};
 use nbd_service::trace::Span;
 
 use crate::budget::BytePermit;
-use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
+use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, RANGE_PART_BYTES, REQUESTS_IN_FLIGHT_MAX};
 
-/// A trim or write-zeroes, or the rest of one.
+/// A trim or write-zeroes, or a part of one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ClearedRange {
     pub(crate) offset: u64,
     pub(crate) len: u64,
     /// `None` for a trim.
     pub(crate) no_hole: Option<bool>,
+}
+
+impl ClearedRange {
+    /// Cuts off the first part. Parts meet between chunks, because a trim ignores a shared block.
+    const fn take_part(&mut self) -> Self {
+        let aligned = RANGE_PART_BYTES - self.offset % CHUNK_BYTES;
+        let part =
+            Self { len: if self.len > RANGE_PART_BYTES { aligned } else { self.len }, ..*self };
+        self.offset += part.len;
+        self.len -= part.len;
+        part
+    }
 }
 
 /// One request that was accepted and not yet answered.
@@ -29,8 +42,6 @@ pub(crate) struct PendingRequest {
     pub(crate) parts: usize,
     /// Sequence number of the request's first mutation.
     pub(crate) first_seq: Option<u64>,
-    /// What a long trim or write-zeroes must clear after its present parts.
-    pub(crate) rest: Option<Box<ClearedRange>>,
     /// The first error of any part.
     pub(crate) error: Option<NbdError>,
     /// The request's share of the byte budget, held until the reply.
@@ -51,7 +62,6 @@ impl PendingRequest {
             len,
             parts: 1,
             first_seq: None,
-            rest: None,
             error: None,
             permit: None,
             reply_bytes: 0,
@@ -70,8 +80,9 @@ pub(crate) struct InFlight {
     /// The first sequence number of each mutating request. New numbers must stay within one result
     /// window of the smallest, so that the state machine can always detect duplicates.
     seqs: BTreeSet<u64>,
-    /// The requests that have no part in flight, with their rests.
-    rests: VecDeque<(usize, ClearedRange)>,
+    /// The long ranges, with what they have yet to submit. Only the first can have a part in flight.
+    ranges: VecDeque<(usize, ClearedRange)>,
+    is_part_in_flight: bool,
 }
 
 impl InFlight {
@@ -90,9 +101,9 @@ impl InFlight {
 
     /// Whether a request with `mutations` mutations, numbered from `next_seq`, fits the limits.
     pub(crate) fn has_capacity(&self, next_seq: u64, mutations: usize) -> bool {
-        // The rests come first, or a stream of writes could keep them waiting for ever.
+        // A due part comes first, or a stream of writes could keep it waiting for ever.
         self.len() < REQUESTS_IN_FLIGHT_MAX
-            && (mutations == 0 || self.rests.is_empty())
+            && (mutations == 0 || !self.is_part_due())
             && self.fits_window(next_seq, mutations)
     }
 
@@ -114,34 +125,24 @@ impl InFlight {
         self.slots.len() - 1
     }
 
-    pub(crate) fn has_rests(&self) -> bool {
-        !self.rests.is_empty()
+    /// Inserts a request whose parts come from [`Self::next_part`].
+    pub(crate) fn insert_range(&mut self, pending: PendingRequest, range: ClearedRange) {
+        let token = self.insert(pending);
+        self.ranges.push_back((token, range));
     }
 
-    /// The next request with a rest, if the window has room for `mutations` more. The caller must
-    /// pass it to [`Self::add_parts`].
-    pub(crate) fn take_rest(
-        &mut self,
-        next_seq: u64,
-        mutations: usize,
-    ) -> Option<(usize, ClearedRange)> {
-        let fits = self.fits_window(next_seq, mutations);
-        self.rests.pop_front_if(|_| fits)
+    pub(crate) fn is_part_due(&self) -> bool {
+        !self.ranges.is_empty() && !self.is_part_in_flight
     }
 
-    /// Gives a request without parts in flight its next ones.
-    pub(crate) fn add_parts(
-        &mut self,
-        token: usize,
-        (first_seq, parts): (u64, usize),
-        rest: Option<ClearedRange>,
-    ) {
-        let Some(pending) = &mut self.slots[token] else {
-            panic!("request {token} is not in flight");
-        };
-        (pending.first_seq, pending.parts) = (Some(first_seq), parts);
-        pending.rest = rest.map(Box::new);
-        self.seqs.insert(first_seq);
+    /// The due part and its request, if the window has room. The caller must submit it as `seq`.
+    pub(crate) fn next_part(&mut self, seq: u64) -> Option<(usize, ClearedRange)> {
+        let may_start = self.is_part_due() && self.fits_window(seq, 1);
+        let (token, rest) = self.ranges.front_mut().filter(|_| may_start)?;
+        let pending = self.slots[*token].as_mut()?;
+        (pending.first_seq, pending.parts, self.is_part_in_flight) = (Some(seq), 1, true);
+        self.seqs.insert(seq);
+        Some((*token, rest.take_part()))
     }
 
     /// Records that `bytes` of a reply are queued. Returns the reply address and the part of the
@@ -174,7 +175,7 @@ impl InFlight {
     }
 
     /// Finishes one part. Removes and returns the request after its last part. An error drops the
-    /// rest of a range.
+    /// rest of a long range.
     pub(crate) fn finish_part(
         &mut self,
         token: usize,
@@ -191,9 +192,12 @@ impl InFlight {
         if let Some(seq) = pending.first_seq {
             self.seqs.remove(&seq);
         }
-        if let Some(rest) = pending.rest.take().filter(|_| pending.error.is_none()) {
-            self.rests.push_back((token, *rest));
-            return None;
+        if let Some((_, rest)) = self.ranges.front().filter(|(first, _)| *first == token) {
+            self.is_part_in_flight = false;
+            if rest.len > 0 && pending.error.is_none() {
+                return None;
+            }
+            self.ranges.pop_front();
         }
         self.free.push(token);
         self.slots[token].take()
@@ -237,19 +241,40 @@ mod tests {
         assert!(table.has_capacity(window + 1, 1));
     }
 
+    const GIB: u64 = 1 << 30;
+
+    const fn trim(offset: u64, len: u64) -> ClearedRange {
+        ClearedRange { offset, len, no_hole: None }
+    }
+
+    // Bug: several parts waited at the leader, and no byte was left to probe the client for each.
     #[test]
-    fn the_rest_of_a_range_waits_for_the_window_and_comes_before_new_mutations() {
-        let rest = ClearedRange { offset: 7, len: 9, no_hole: None };
-        let (mut table, window) = (InFlight::default(), MUTATIONS_IN_FLIGHT_MAX as u64);
-        let (range, write) = (table.insert(pending(0, None)), table.insert(pending(1, Some(2))));
-        table.add_parts(range, (1, 1), Some(rest));
-        assert!(table.finish_part(range, None).is_none());
-        assert_eq!(table.take_rest(window, 4), None);
-        assert!(!table.has_capacity(window, 1) && table.has_capacity(window, 0));
+    fn long_ranges_have_one_part_in_flight_and_their_parts_meet_between_chunks() {
+        let mut table = InFlight::default();
+        table.insert_range(pending(1, None), trim(512, 8 * GIB - 511));
+        table.insert_range(pending(1, None), trim(0, 64 * GIB));
+        for (seq, part, error, ends) in [
+            (1, trim(512, 4 * GIB - 512), None, false),
+            (2, trim(4 * GIB, 4 * GIB), None, false),
+            (3, trim(8 * GIB, 1), None, true),
+            (4, trim(0, 4 * GIB), Some(NbdError::NoSpc), true),
+        ] {
+            let (token, found) = table.next_part(seq).unwrap();
+            assert_eq!((found, table.next_part(seq + 1)), (part, None));
+            assert_eq!(table.finish_part(token, error).is_some(), ends);
+        }
+        assert!(table.is_empty() && !table.is_part_due());
+    }
+
+    #[test]
+    fn a_part_waits_for_the_window_and_comes_before_new_mutations() {
+        let (mut table, seq) = (InFlight::default(), MUTATIONS_IN_FLIGHT_MAX as u64 + 1);
+        let write = table.insert(pending(1, Some(1)));
+        table.insert_range(pending(1, None), trim(0, 64 * GIB));
+        assert_eq!(table.next_part(seq), None);
         table.finish_part(write, None).unwrap();
-        assert_eq!(table.take_rest(window, 4), Some((range, rest)));
-        table.add_parts(range, (window, 1), Some(rest));
-        assert!(table.finish_part(range, Some(NbdError::NoSpc)).is_some() && table.is_empty());
+        assert!(!table.has_capacity(seq, 1) && table.has_capacity(seq, 0));
+        assert!(table.next_part(seq).is_some() && table.has_capacity(seq + 1, 1));
     }
 
     #[tokio::test]

@@ -44,7 +44,7 @@ fn one_request_clears_terabytes_exactly() {
     let cluster = cluster();
     let mut client = huge_volume(&cluster);
     // Blocks at both ends of the range, and where its parts meet.
-    let inner = [4, 8, 12, 16, 20, 1024, 4092].into_iter().map(|at| at * GIB - 2048);
+    let inner = [4, 8, 12, 512, 1024, 2048, 4092].into_iter().map(|at| at * GIB - 2048);
     let (start, end) = (5000, SIZE - 5000);
     for is_trim in [true, false] {
         for offset in inner.clone().chain([start - 2048, end - 2048]) {
