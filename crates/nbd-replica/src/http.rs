@@ -24,6 +24,7 @@ use nbd_service::workers::spawn_blocking;
 use nbd_store::{ReadError, ShardReader};
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
+use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::members::join::{Removal, RemovedShards};
@@ -289,34 +290,42 @@ async fn digest_handler(
 ) -> Result<Json<Digests>, (StatusCode, String)> {
     health.checkpoints.attempt().await;
     let failed = |error: String| (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n"));
-    let mut shards = Vec::new();
+    let (mut shards, has_left) = (Vec::new(), CancellationToken::new());
+    let _caller = has_left.clone().drop_guard();
     for replica in health.shards.all() {
-        let reader = replica.group.reader().clone();
-        let digested = spawn_blocking(move || digest(&reader)).await;
+        let (reader, has_left) = (replica.group.reader().clone(), has_left.clone());
+        let digested = spawn_blocking(move || digest(&reader, &has_left)).await;
         let digested = digested.map_err(|error| failed(error.to_string()))?;
-        shards.push(digested.map_err(|error| failed(error.to_string()))?);
+        shards.extend(digested.map_err(|error| failed(error.to_string()))?);
     }
     Ok(Json(Digests { node: health.node.to_string(), shards }))
 }
 
-/// Hashes all chunks as of the last checkpoint. **Blocks.**
-fn digest(reader: &ShardReader) -> Result<ShardDigest, ReadError> {
+/// Hashes all chunks as of the last checkpoint. **Blocks.** On a large shard with clients, no scan
+/// may fit between two checkpoints. So it ends with `None` once the caller has left.
+fn digest(
+    reader: &ShardReader,
+    has_left: &CancellationToken,
+) -> Result<Option<ShardDigest>, ReadError> {
     loop {
         let applied = reader.stored().snapshot()?.applied;
-        let digest = digest_of_chunks(reader)?;
+        let Some(digest) = digest_of_chunks(reader, has_left)? else { return Ok(None) };
         // Retry if a checkpoint changed the chunks during the scan.
         if reader.stored().snapshot()?.applied == applied {
             let (shard, digest) = (reader.shard().0, format!("{digest:016x}"));
-            return Ok(ShardDigest { shard, applied: applied.0, digest });
+            return Ok(Some(ShardDigest { shard, applied: applied.0, digest }));
         }
     }
 }
 
-fn digest_of_chunks(reader: &ShardReader) -> Result<u64, ReadError> {
+fn digest_of_chunks(
+    reader: &ShardReader,
+    has_left: &CancellationToken,
+) -> Result<Option<u64>, ReadError> {
     let (mut all, mut after) = (Xxh3::new(), None);
-    loop {
+    while !has_left.is_cancelled() {
         let ranges = reader.stored().digests(after, DIGEST_RANGES_MAX)?;
-        let Some(last) = ranges.last() else { return Ok(all.digest()) };
+        let Some(last) = ranges.last() else { return Ok(Some(all.digest())) };
         after = Some((last.volume, last.first));
         // An empty range only ends a page, and equal replicas may end theirs elsewhere.
         for range in ranges.iter().filter(|range| range.newest > LogIndex::ZERO) {
@@ -325,4 +334,5 @@ fn digest_of_chunks(reader: &ShardReader) -> Result<u64, ReadError> {
             }
         }
     }
+    Ok(None)
 }
