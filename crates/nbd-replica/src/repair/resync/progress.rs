@@ -200,7 +200,7 @@ impl ProgressMeter {
         match obstacle {
             Some(SpaceObstacle::DiskFull) => warn!(
                 %shard,
-                "the resync waits for disk space: delete other files, or grow the file system"
+                "the resync waits for disk space: `nbdctl health` says how to make room"
             ),
             Some(SpaceObstacle::FormerParents) => warn!(
                 %shard,
@@ -233,8 +233,8 @@ impl ProgressMeter {
         if count.logged.elapsed() >= LOG_INTERVAL && now.obstacle.is_none() {
             count.logged = Instant::now();
             let ResyncProgress { bytes_done, bytes_total, eta, .. } = now;
-            let eta = eta.unwrap_or_default();
-            info!(shard = %self.shard, bytes_done, bytes_total, ?eta, "resync in progress");
+            let eta = eta.map(tracing::field::debug);
+            info!(shard = %self.shard, bytes_done, bytes_total, eta, "resync in progress");
         }
     }
 }
