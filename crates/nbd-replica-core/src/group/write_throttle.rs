@@ -49,7 +49,7 @@ const OVER_BUDGET_PAUSE: Duration = Duration::from_millis(3);
 /// other half takes the writes that arrive while the replica compares and replays.
 const REPLAY_FACTOR: u64 = 8;
 
-/// A pass that has sent more than this multiple of its announced size counts with what it has sent.
+/// A first pass that has sent more than this multiple of its size counts with what it has sent.
 const ESTIMATE_ERROR_MAX: u64 = 4;
 
 /// The lowest write limit, in bytes per second.
@@ -222,7 +222,8 @@ impl WriteThrottle {
                 let is_restart = pass.is_restart_of(resync.pass);
                 resync.budget = self.budget_for(pass, resync.has_tried_log).filter(|_| !is_restart);
                 // The size of a first pass is extrapolated, and misses changes that lie together.
-                if resync.sent / ESTIMATE_ERROR_MAX > resync.pass.bytes {
+                let is_first = resync.rate == 0;
+                if is_first && resync.sent / ESTIMATE_ERROR_MAX > resync.pass.bytes {
                     resync.pass.bytes = resync.sent;
                 }
                 let is_stagnant = pass.stagnates_after(resync.pass, self.pass_bytes_max);
