@@ -381,7 +381,7 @@ pub(super) async fn resize(
     let (view, begun) = (volume_view(shard, now.clone()), params.one("branch"));
     if begun.is_some_and(|branch| branch != view.branch.as_ref().unwrap_or(&view.id)) {
         let detail = format!(
-            "volume {name:?} keeps its size, because it was rolled back or replaced during the shrink"
+            "volume {name:?} keeps its size, because it was rolled back or replaced meanwhile"
         );
         return Err(ErrorResponse::new(ProblemType::Conflict, detail));
     }

@@ -80,7 +80,7 @@ pub(crate) struct InFlight {
     /// The first sequence number of each mutating request. New numbers must stay within one result
     /// window of the smallest, so that the state machine can always detect duplicates.
     seqs: BTreeSet<u64>,
-    /// The long ranges, with what they have yet to submit. Only the first can have a part in flight.
+    /// The long ranges, with what they have yet to submit. Only the first has a part in flight.
     ranges: VecDeque<(usize, ClearedRange)>,
     is_part_in_flight: bool,
 }
