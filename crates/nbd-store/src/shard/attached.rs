@@ -6,6 +6,12 @@ use nbd_planted::{Fault, is_planted};
 use super::reader::ShardReader;
 
 impl ShardReader {
+    /// Whether the log has opened `session`, and has not ended it.
+    #[must_use]
+    pub fn is_open(&self, session: SessionId) -> bool {
+        self.shard.state.read().metadata.sessions.get(session).is_some()
+    }
+
     /// The branch that `session` reads, if the session is open. The entry that gives a volume
     /// another branch also ends its sessions.
     #[must_use]

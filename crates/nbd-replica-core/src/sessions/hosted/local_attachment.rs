@@ -68,7 +68,7 @@ impl HostedAttachment {
         let reader = shard.group.reader();
         let waiting = reader.is_waiting(volume, session).then(|| (session, AtomicBool::new(false)));
         let (branch, is_exclusive) = (reader.session_branch(session), reader.is_exclusive(session));
-        let target = ReadTarget { id: volume, branch, is_exclusive, follows: None };
+        let target = ReadTarget { session, id: volume, branch, is_exclusive, follows: None };
         // `end_attachments` handles the sessions that close after the registration.
         if branch.is_none() {
             shard.end_attachment(&guard.attachment);
@@ -86,8 +86,9 @@ impl HostedAttachment {
         attaching: AttachRequest,
         answers: mpsc::Sender<AttachmentEvent>,
     ) -> Self {
-        let (id, follows) = (attaching.volume, Some((attaching.session, EntryId::default())));
-        let target = ReadTarget { id, branch: None, is_exclusive: true, follows };
+        let (session, id) = (attaching.session, attaching.volume);
+        let follows = Some(EntryId::default());
+        let target = ReadTarget { session, id, branch: None, is_exclusive: true, follows };
         let guard = Attachments::default().register(attaching, answers.clone());
         let entrance = shard.hosting.admission.entrance(shard.group.shard(), id, answers.clone());
         Self { shard, target, waiting: None, answers, guard, entrance, range_turn: Arc::default() }
@@ -331,7 +332,7 @@ impl LocalAttachment for HostedAttachment {
     }
 
     fn require(&mut self, entry: EntryId) {
-        if let Some((_, needed)) = &mut self.target.follows {
+        if let Some(needed) = &mut self.target.follows {
             *needed = entry;
         }
     }

@@ -53,8 +53,10 @@ impl Permit {
 
 impl HostedShard {
     pub(super) fn permit(&self, target: ReadTarget) -> Option<Permit> {
-        let Some((session, needed)) = target.follows else {
-            return self.read_permit(target.is_exclusive).map(Permit::Leader);
+        let session = target.session;
+        let Some(needed) = target.follows else {
+            let permit = self.read_permit(target.is_exclusive)?;
+            return self.group.reader().is_open(session).then_some(Permit::Leader(permit));
         };
         let (reader, standing) = (self.group.reader().clone(), self.group.shared_standing());
         let applied = reader.begin_follower_read(session, target.id, needed)?;

@@ -61,7 +61,8 @@ pub trait BlockRepair: fmt::Debug + Send + Sync {
 pub enum QueryError {
     /// The query has failed permanently.
     Failed(RequestFailure),
-    /// This replica has lost leadership, or a split has moved the volume.
+    /// This replica has lost leadership, a split has moved the volume, or the session has ended.
+    /// The front end finds out which, when it resumes the session.
     Lost,
 }
 
@@ -92,15 +93,17 @@ struct PartialRead {
 /// later. Each read therefore checks the branch, so that no client mixes old and new content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadTarget {
+    /// Must be open. A fence can return before the front end learns of the session's end.
+    pub session: SessionId,
     /// The id of a volume or snapshot.
     pub id: VolumeId,
     /// `None` if the session had already ended when it attached.
     pub branch: Option<VolumeId>,
     /// See [`ShardReader::is_exclusive`].
     pub is_exclusive: bool,
-    /// At a follower: the session, and the entry that the read needs. The session must stay open
-    /// during the read, which replaces the check of the branch.
-    pub follows: Option<(SessionId, EntryId)>,
+    /// At a follower: the entry that the read needs. The session must stay open during the read,
+    /// which replaces the check of the branch.
+    pub follows: Option<EntryId>,
 }
 
 impl ReadTarget {
@@ -167,7 +170,8 @@ impl LocalQuery {
                 continue;
             }
             if let Some(data) = answer? {
-                return Ok(data);
+                let is_open = self.shard.group.reader().is_open(self.target.session);
+                return is_open.then_some(data).ok_or(QueryError::Lost);
             }
             // The damaged blocks may be overwritten or repaired during the pause.
             tokio::time::sleep(REPAIR_PAUSE).await;

@@ -101,6 +101,33 @@ async fn an_attachment_that_outlives_a_rollback_reads_nothing() {
     leader.stop().await;
 }
 
+// Bug: after a fence had returned, the leader answered reads until it had told the front end.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_attachment_that_outlives_its_session_reads_nothing() {
+    let leader = leader_at(FormatLevel::SNAPSHOTS).await;
+    let (shard, volume) = (leader.hosted.clone(), leader.volume);
+    let client = Client::open(&leader.shard, volume).await;
+    let (session, epoch) = (client.session.id(), client.session.epoch());
+    let request = AttachRequest { session, epoch, volume, caller: Caller::default() };
+    let attachment = HostedAttachment::new(shard.clone(), request, mpsc::channel(2).0);
+    let reads_at_once = || attachment.try_read(0, 4096, false, &mut ReadBuffer::default());
+    let ask = |query| {
+        LocalQuery { shard: shard.clone(), target: attachment.target, query, trace: None }.answer()
+    };
+    let read = Query::Read { offset: 0, len: 4096, holes: false };
+    // The first read fills the cache.
+    assert!(ask(read).await.is_ok() && reads_at_once());
+
+    shard.group.run(command::encode_close_session(session, epoch)).await.unwrap();
+    assert!(!reads_at_once());
+    for query in [read, Query::BlockStatus { offset: 0, len: 4096, extents_max: 1 }] {
+        // An error would reach the file system of a device, which only needs a new session.
+        assert_eq!(ask(query).await.err(), Some(QueryError::Lost), "{query:?}");
+    }
+    drop((attachment, client, shard));
+    leader.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_read_mode_exclusive_leases_only_to_single_writers_and_readers_of_snapshots() {
     let tuning = Tuning { read_mode: ReadModeArg::Exclusive, ..Tuning::defaults() };

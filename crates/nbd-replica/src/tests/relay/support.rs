@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use nbd_front::{
-    BytePermit, ClientInfo, ClusterAccess, LeaderAddress, NodeChannels, QueryData, ReadData, Route,
+    BytePermit, ClientInfo, ClusterAccess, LeaderAddress, NodeChannels, ReadData, Route,
     SessionClient, SessionEvent, ShardClient,
 };
 use nbd_model::{
@@ -17,7 +17,6 @@ use nbd_model::{
 use nbd_relay::{
     AttachReply, Caller, Decoder, FromCaller, FromLeader, Hello, PREAMBLE, put_mutation,
 };
-use nbd_replica_core::sessions::hosted::read::{LocalQuery, ReadTarget};
 use nbd_replica_core::sessions::hosted::{Attachments, HostedShard};
 use nbd_replica_core::sessions::node_port::NodePort;
 use nbd_replica_core::sessions::relay_service::RelayService;
@@ -173,15 +172,11 @@ impl Leader {
 
     /// Reads directly from the leader's store.
     pub(super) async fn read(&self, offset: u64, len: u64) -> Vec<u8> {
-        let query = Query::Read { offset, len, holes: false };
-        let (shard, volume) = (self.hosted.clone(), self.volume);
-        let target =
-            ReadTarget { id: volume, branch: Some(volume), is_exclusive: false, follows: None };
-        let local_query = LocalQuery { shard, target, query, trace: None };
-        match local_query.answer().await.unwrap() {
-            QueryData::Bytes(data) => data.bytes.into(),
-            other => panic!("{other:?}"),
-        }
+        self.hosted.group.barrier().await.unwrap();
+        let mut plan = self.hosted.group.reader().resolve(self.volume, offset, len).unwrap();
+        let mut bytes = vec![0; plan.len()];
+        assert!(plan.read_undamaged(&mut bytes).unwrap().is_empty());
+        bytes
     }
 }
 
