@@ -19,6 +19,9 @@ const READ_TIME: Duration = Duration::from_secs(13 * 24 * 3600);
 /// Clients do not notice this rate, so a small node need not take two weeks.
 const AUTO_RATE_MIN: u64 = 8 << 20;
 
+/// What a page counts at least. Allocated zeroes have no bytes to read, but take CPU time.
+const PAGE_BYTES_MIN: u64 = 256 << 10;
+
 /// How often the scrub stores its position and adapts its rate. A restart repeats this much work.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -87,7 +90,7 @@ impl Pace {
                 move || groups.iter().flat_map(|it| it.reader().stored().allocated_total()).sum();
             self.throttle.set_rate(self.rate.bytes_per_second(run_blocking(count).await));
         }
-        self.throttle.take(bytes).await;
+        self.throttle.take(page_cost(bytes, position.is_none())).await;
     }
 
     pub(super) async fn finish(self) {
@@ -102,9 +105,25 @@ impl Pace {
     }
 }
 
+/// What a page of the scrub takes from its rate.
+fn page_cost(bytes: u64, is_last: bool) -> u64 {
+    if is_last { bytes } else { bytes.max(PAGE_BYTES_MIN) }
+}
+
 #[cfg(test)]
 mod tests {
+    use nbd_model::limits::CHUNK_BYTES;
+
     use super::*;
+    use crate::repair::scrub::PAGE_CHUNKS;
+
+    // Bug: a preallocated volume had no bytes to read, so its scrub took a whole core.
+    #[test]
+    fn allocated_zeroes_are_paced_too_and_delay_no_pass() {
+        let chunks_per_second = AUTO_RATE_MIN / page_cost(0, false) * PAGE_CHUNKS as u64;
+        assert!(chunks_per_second <= 4096, "{chunks_per_second}");
+        assert!(page_cost(0, false) <= PAGE_CHUNKS as u64 * CHUNK_BYTES);
+    }
 
     #[test]
     fn a_pass_takes_at_most_14_days_unless_the_rate_is_set() {
