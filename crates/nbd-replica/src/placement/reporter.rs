@@ -117,7 +117,10 @@ impl Reporter {
         let mut writes = BTreeMap::new();
         for (replica, &(shard, bytes)) in replicas.iter().zip(&usage.replicas) {
             let copied = replica.resync.borrow().map_or(0, |progress| progress.bytes_done);
-            let progress = copied + self.chunk_peers.pages_read(shard) + followed(&replica.group);
+            // A new replica first frees the data of an earlier one, which can take many minutes.
+            let emptied = if replica.group.reader().applied().0 == 0 { bytes } else { 0 };
+            let pages = self.chunk_peers.pages_read(shard);
+            let progress = copied + emptied + pages + followed(&replica.group);
             let has_stopped = self.removed.contains(shard);
             report.replicas.push(v1::ReplicaUsage { shard: shard.0, bytes, progress, has_stopped });
             let total = replica.hosted.attached.totals(|_| true).total.writes;
