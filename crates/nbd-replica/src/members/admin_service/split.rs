@@ -23,6 +23,13 @@ const SHORT_CHECKPOINT: Duration = Duration::from_millis(400);
 /// The leader gives up if the voters need longer to reach a short checkpoint.
 pub(crate) const PREPARE_MAX: Duration = Duration::from_secs(30);
 
+/// Whether another round of checkpoints would gain little. On a large node, even an empty
+/// checkpoint is slow; `scale` is its [`nbd_store::ShardReader::step_scale`].
+fn is_short(round: Duration, previous: Duration, scale: usize) -> bool {
+    let limit = SHORT_CHECKPOINT.saturating_mul(u32::try_from(scale).unwrap_or(u32::MAX));
+    round < SHORT_CHECKPOINT || (round < limit && round > previous / 4 * 3)
+}
+
 fn refused(shard: ShardId, reason: impl std::fmt::Display) -> Status {
     Status::failed_precondition(format!("cannot split shard {shard}: {reason}"))
 }
@@ -55,6 +62,7 @@ impl AdminService {
         }
 
         let give_up_at = Instant::now() + PREPARE_MAX;
+        let mut previous = Duration::MAX;
         let first_hash = loop {
             let began = Instant::now();
             let prepared = self.prepare_voters(shard, &members, true);
@@ -62,9 +70,11 @@ impl AdminService {
             tokio::time::timeout_at(give_up_at, prepared)
                 .await
                 .map_err(|_| refused(shard, too_slow))??;
-            if began.elapsed() < SHORT_CHECKPOINT {
+            let round = began.elapsed();
+            if is_short(round, previous, reader.step_scale()) {
                 break leader.split_point().await?;
             }
+            previous = round;
         };
 
         let _lock = leader.group.lock_membership().await;
@@ -159,5 +169,19 @@ impl AdminLeader {
         let reader = self.group.reader().clone();
         let found = run_blocking(move || reader.stored().split_point()).await;
         found.ok_or_else(|| refused(self.group.shard(), Rejection::OneFamily))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Bug: a node with terabytes never reached the fixed limit while it freed a deleted volume.
+    #[test]
+    fn only_a_large_node_accepts_long_rounds_once_they_stop_shrinking() {
+        let ms = Duration::from_millis;
+        assert!(is_short(ms(300), Duration::MAX, 1) && !is_short(ms(900), ms(900), 1));
+        assert!(is_short(ms(900), ms(1000), 8) && !is_short(ms(900), ms(2000), 8));
+        assert!(!is_short(ms(900), Duration::MAX, 8) && !is_short(ms(4000), ms(4000), 8));
     }
 }
