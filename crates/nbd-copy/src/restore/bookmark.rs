@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use nbd_api::{FillKind, Labels, RESTORE_PROGRESS_LABEL, UpdateVolume, Volume};
+use nbd_api_client::{Request, requests};
 use nbd_model::limits::{CHUNK_BYTES, LABELS_MAX};
 
 use super::saved::{Image, SavedVolume};
@@ -69,7 +70,7 @@ impl<'a> Bookmark<'a> {
             && let Some(start) = offset_for(label, &fill.writer).filter(|it| *it <= saved.size)
         {
             self.start = start;
-            self.set(format!("{start} {} {}", fill.writer, self.writer)).await;
+            self.set(self.request(Some(format!("{start} {} {}", fill.writer, self.writer)))).await;
             let (name, start) = (human::name(self.volume), human::amount(start));
             self.cluster.progress.info(&format!("continuing the restore of {name} at {start}"));
         }
@@ -77,7 +78,9 @@ impl<'a> Bookmark<'a> {
 
     /// Records that the volume equals the backup below `offset`.
     pub(super) async fn record(&mut self, offset: u64) {
-        self.set(format!("{} {}", offset - offset % CHUNK_BYTES, self.writer)).await;
+        let value = format!("{} {}", offset - offset % CHUNK_BYTES, self.writer);
+        // The copy needs no control API, so it must not wait for one.
+        self.set(self.request(Some(value)).once()).await;
         self.due = Some(Instant::now() + self.cluster.options.progress_interval());
     }
 
@@ -100,19 +103,22 @@ impl<'a> Bookmark<'a> {
     /// Removes the label after the end of the fill. It is void by then, so a failure does no harm.
     pub(super) async fn remove(&self) {
         if self.is_set {
-            self.update(None, "remove the label of").await;
+            self.update(self.request(None), "remove the label of").await;
         }
     }
 
-    async fn set(&mut self, value: String) {
-        self.is_set = true;
-        self.update(Some(value), "record").await;
+    fn request(&self, value: Option<String>) -> Request<Volume> {
+        let labels = [(RESTORE_PROGRESS_LABEL.to_owned(), value)].into();
+        requests::update_volume(self.volume, &UpdateVolume { labels, ..UpdateVolume::default() })
     }
 
-    async fn update(&self, value: Option<String>, action: &str) {
-        let labels = [(RESTORE_PROGRESS_LABEL.to_owned(), value)].into();
-        let update = UpdateVolume { labels, ..UpdateVolume::default() };
-        if let Err(failure) = self.cluster.update(self.volume, update).await {
+    async fn set(&mut self, request: Request<Volume>) {
+        self.is_set = true;
+        self.update(request, "record").await;
+    }
+
+    async fn update(&self, request: Request<Volume>, action: &str) {
+        if let Err(failure) = self.cluster.ask(request).await {
             let why = failure.without_notes();
             let text = format!("warning: cannot {action} the restore's progress: {why}");
             self.cluster.progress.warn(&text);

@@ -270,6 +270,22 @@ mod long {
         assert!(site.read("ro") == backup && site.read(&site.snapshot_names()[0]) == newer);
     }
 
+    // Bug: the copy stood still for `--retry-for` while the control API could not store the label.
+    #[test]
+    fn a_restore_does_not_wait_to_record_its_progress() {
+        let site = start(LARGE);
+        let (_, backup) = site.back_up();
+        site.api.delete_volume("db");
+        site.interrupt("restore r");
+        site.api.limit("db", 0, 8 << 20);
+        // The first update hands the progress of the earlier run on.
+        let restore = site.gate.pause(&mut site.command("restore r --retry-for=2s"), "PATCH", 1);
+        site.api.limit("db", 0, 0);
+        let (code, errors) = restore.expect("new progress").lose();
+        assert!(code == 0 && errors.contains("cannot record the restore's progress"), "{errors}");
+        assert!(site.read("ro") == backup);
+    }
+
     // Bug: a lost connection left the volume without a holder, and the next step gave up.
     #[test]
     fn a_restore_shrinks_in_steps_and_outlasts_a_restart_between_them() {
