@@ -162,7 +162,7 @@ fn each_family_is_whole_in_one_shard() {
 
 #[test]
 fn an_ended_branch_is_freed_on_either_side_of_a_split() {
-    for seed in 0..10 {
+    for seed in 0..20 {
         let used = [FormatLevel::HEALING, FormatLevel::ENDED_BRANCHES].map(|level| {
             let mut store = filled_at(level, seed);
             store.node.checkpointer.set_step_rows(1);
@@ -172,6 +172,13 @@ fn an_ended_branch_is_freed_on_either_side_of_a_split() {
             }
             let newest = store.expected.snapshots.len() - 1;
             store.run(&[0, 1, 2].map(|age| Step::Rollback(newest - age, false)));
+            if seed % 2 == 1 {
+                store.run(&[Step::DeleteVolume(3)]);
+            }
+            // The table may list the branches already when their ids change hands.
+            if seed % 4 >= 2 {
+                store.node.checkpointer.run().unwrap();
+            }
             split(&mut store);
             store.run(&[Step::Checkpoint]);
             let restarted = restart(&store.disk.after_crash(seed));
