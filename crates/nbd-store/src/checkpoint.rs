@@ -92,8 +92,8 @@ use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
 use crate::dirty::DirtyLog;
 use crate::limits::{
-    CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_BYTES_MIN,
-    RECLAIM_VERSIONS_MAX,
+    CHANGES_PER_TRANSACTION_MAX, FRUITLESS_STEPS_MAX, META_BYTES_PER_CHANGE,
+    META_HEADROOM_BYTES_MIN, RECLAIM_VERSIONS_MAX,
 };
 use crate::members::Members;
 use crate::overlay::LayerStack;
@@ -559,6 +559,8 @@ impl Checkpointer {
         let mut work = WorkList::new(work::all(&frozen, pass));
         // Work that found no slot is retried, but only if this pass retired a slot.
         let (mut left, mut any_retired) = (LeftWork::default(), false);
+        // Consecutive retries that have only advanced the end of a branch, and freed nothing.
+        let mut fruitless = 0;
         loop {
             let txn = self.base.database().write()?;
             let mut progress = TransactionState {
@@ -583,6 +585,8 @@ impl Checkpointer {
             let may_free = any_retired || !left.postponed.is_empty();
             let lacks_slots = list_ends && !pass_ends && !may_free;
             let lacks_rows = progress.has_space_for_holes == Some(false);
+            let is_fruitless = list_ends && !pass_ends && !left.postponed.is_empty();
+            fruitless = if any_retired { 0 } else { fruitless + usize::from(is_fruitless) };
             if lacks_slots && !lacks_rows && !self.has_reclaimable() {
                 return Err(CheckpointError::NoSpace);
             }
@@ -616,6 +620,9 @@ impl Checkpointer {
             // Stored chunks are now ahead of the stored index, which limits what a scrub can find.
             steps.hurry();
             if lacks_slots && !(self.reclaim_any()? || lacks_rows && self.make_space_for_holes()?) {
+                return Err(CheckpointError::NoSpace);
+            }
+            if fruitless >= FRUITLESS_STEPS_MAX {
                 return Err(CheckpointError::NoSpace);
             }
             if pass_ends {

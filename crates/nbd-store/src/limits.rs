@@ -125,6 +125,10 @@ pub const CHANGES_PER_TRANSACTION_MAX: usize = 65_536;
 /// less than 4 MiB of pages, even if the pages are half empty.
 pub const RECLAIM_VERSIONS_MAX: usize = 16_384;
 
+/// Steps of reclaim without a freed slot after which a checkpoint that lacks slots fails. Its next
+/// attempt continues them. In between, the thread notices a stop, new deletions and freed space.
+pub const FRUITLESS_STEPS_MAX: usize = 64;
+
 /// Adjacent preserved versions that count as one changed chunk. Their rows fit in one page.
 pub const VERSIONS_PER_CHANGE: usize = 16;
 

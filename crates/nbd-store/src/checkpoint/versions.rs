@@ -23,7 +23,9 @@ use crate::chunk::database::MetadataError;
 use crate::chunk::database::snapshots::{self, ReclaimProgress, VersionTable};
 use crate::chunk::history::{self, KnownReferences, Version};
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
-use crate::limits::RECLAIM_VERSIONS_MAX;
+use crate::limits::{FRUITLESS_STEPS_MAX, RECLAIM_VERSIONS_MAX};
+use crate::shard::reader::ShardReader;
+use crate::space::Freeing;
 use crate::transfer::ChunkImage;
 
 const LAST_CHUNK: ChunkIndex = ChunkIndex(u64::MAX);
@@ -76,9 +78,9 @@ impl Checkpointer {
         Ok(unneeded.len() as u64)
     }
 
-    /// Reclaims until a slot is free. Returns `false` if nothing is left to free.
+    /// Reclaims until a slot is free. Returns `false` if [`FRUITLESS_STEPS_MAX`] steps free none.
     pub(super) fn reclaim_any(&mut self) -> Result<bool, CheckpointError> {
-        while self.has_reclaimable() {
+        for _ in 0..FRUITLESS_STEPS_MAX {
             if self.reclaim_step()? > 0 {
                 return Ok(true);
             }

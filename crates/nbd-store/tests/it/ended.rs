@@ -2,8 +2,8 @@
 
 use nbd_log::io::{Disk as _, OpenMode};
 use nbd_model::{ChunkIndex, FormatLevel, Formation, LogIndex, VolumeId};
-use nbd_store::limits::META_HEADROOM_BYTES;
-use nbd_store::{ReservationKind, ReservationResult};
+use nbd_store::limits::{META_HEADROOM_BYTES, RECLAIM_VERSIONS_MAX};
+use nbd_store::{CheckpointError, ReservationKind, ReservationResult};
 
 use crate::common::branches::{Step, Store, resync_under_load, run_workload, whole, workload};
 use crate::common::{BLOCK, CHUNK, Node, Op, SHARD};
@@ -116,6 +116,28 @@ fn a_full_disk_frees_an_ended_branch_first() {
         let len = store.disk.open("data", OpenMode::Existing).unwrap().len().unwrap();
         assert_eq!(len, 1024 * CHUNK as u64);
         assert!(store.slots_in_use() > 1000, "the checkpoint frees only what it needs");
+        store.restart(|disk| disk.after_crash(1)).check_all_is_freed().unwrap();
+    }
+}
+
+// Bug: a checkpoint without slots went through all rows of a rollback, although none freed a slot.
+#[test]
+fn a_checkpoint_without_slots_gives_up_after_some_steps_and_continues_later() {
+    // The rollback comes with the write, or in an earlier checkpoint.
+    for between in [&[][..], &[Step::Checkpoint]] {
+        let mut store = filled(Store::stepping(1), 1024);
+        store.run(&[&[Step::Snapshot(0), Step::Rollback(0, false)], between].concat());
+        store.run(&[whole(0, 0, 1)]);
+        fill_disk(&store);
+        for _ in 0..2 {
+            let before = store.node.reader.preserved_total();
+            assert!(matches!(store.node.checkpointer.run(), Err(CheckpointError::NoSpace)));
+            let rows = (store.node.reader.preserved_total() - before) / CHUNK as u64;
+            assert!((1..100).contains(&rows), "{rows} rows");
+        }
+        store.disk.set_capacity(1 << 40);
+        store.node.checkpointer.set_step_rows(1024);
+        store.run(&[Step::Checkpoint]);
         store.restart(|disk| disk.after_crash(1)).check_all_is_freed().unwrap();
     }
 }
