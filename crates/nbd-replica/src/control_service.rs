@@ -53,7 +53,7 @@ use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
 use crate::members::new_shard::RAISE_MAX;
 use crate::registry::{HostedReplica, Replicas};
-use crate::usage::{self, UsageMeter};
+use crate::usage::UsageMeter;
 
 /// Metadata key that marks a forwarded call, so that it is not forwarded again.
 const FORWARDED_KEY: &str = "cinderblock-passed-on";
@@ -653,7 +653,7 @@ impl Control for ControlService {
         let space = match with_space {
             true => {
                 let log = parts.diagnostics.log_files.upgrade().map_or(0, |it| it.file_bytes());
-                Some(v1::NodeSpace { log, ..usage::by_kind(&parts.shards.all()).await? })
+                Some(v1::NodeSpace { log, ..parts.meter.by_kind(&parts.shards.all()).await? })
             }
             false => None,
         };

@@ -24,7 +24,7 @@
 //! | `log_slot_bytes` | | bytes of the data file that the log holds for direct writes |
 //! | `checkpoint_bytes_total` | | bytes flushed from the log to the data file |
 //! | `store_available_bytes` | | space for new data, excluding the reserve |
-//! | `store_freeing_bytes` | | space of deleted volumes that the node is still freeing |
+//! | `store_freeing_bytes` | | space of deleted data that the node is still freeing |
 //! | `store_disk_bytes` | | size of the file system of the data directory |
 //! | `shard_provisioned_bytes` | `shard` | total size of all volumes |
 //! | `shard_allocated_bytes` | `shard` | space allocated to all volumes |
@@ -118,7 +118,7 @@ pub(crate) fn describe() {
         ("raft_member_alive", "On leaders: 1 if the member responded recently, else 0."),
         ("raft_member_lag_entries", "On leaders: committed entries that the member may lack."),
         ("store_available_bytes", "Disk space available for new data."),
-        ("store_freeing_bytes", "Disk space of deleted volumes that the node is still freeing."),
+        ("store_freeing_bytes", "Disk space of deleted data that the node is still freeing."),
         ("store_damaged", "1 while a node with a damaged store waits for other replicas."),
         ("store_discarded_timestamp_seconds", "When this process discarded its damaged store."),
         ("store_disk_bytes", "Size of the file system of the data directory."),

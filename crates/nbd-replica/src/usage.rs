@@ -9,7 +9,7 @@ use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1;
 use nbd_service::units::ByteSize;
 use nbd_service::workers::run_blocking;
-use nbd_store::{ReadError, ShardReader, SpaceGauge};
+use nbd_store::{Freeing, ReadError, ShardReader, SpaceGauge};
 use tonic::Status;
 
 use crate::registry::HostedReplica;
@@ -45,6 +45,28 @@ impl UsageMeter {
         let capacity = capacity.min(self.space.file_limit().bytes_max);
         Ok(Usage { capacity, free: free.min(capacity.saturating_sub(used)), replicas })
     }
+
+    /// What takes the space of the node's replicas. Leaves out the log, which they share.
+    pub(crate) async fn by_kind(
+        &self,
+        hosted: &[Arc<HostedReplica>],
+    ) -> Result<v1::NodeSpace, Status> {
+        let mut space = v1::NodeSpace::default();
+        for reader in hosted.iter().map(|replica| replica.group.reader().clone()) {
+            let total = replica_bytes(&reader).await?;
+            space.provisioned = space.provisioned.saturating_add(reader.provisioned_bytes());
+            let count = move || (reader.preserved_total(), reader.deleted_bytes());
+            let (snapshots, deleted) = run_blocking(count).await;
+            space.volumes += total.saturating_sub(snapshots + deleted);
+            space.snapshots += snapshots;
+            space.deleted += deleted;
+        }
+        let Freeing { volumes, snapshots, replicas } = self.space.freeing();
+        space.volumes = space.volumes.saturating_sub(volumes);
+        space.snapshots = space.snapshots.saturating_sub(snapshots);
+        space.deleted += volumes + snapshots + replicas;
+        Ok(space)
+    }
 }
 
 impl Usage {
@@ -65,24 +87,6 @@ impl Usage {
         }
         Ok(())
     }
-}
-
-/// What takes the space of these replicas. Leaves out the log, which they share.
-pub(crate) async fn by_kind(hosted: &[Arc<HostedReplica>]) -> Result<v1::NodeSpace, Status> {
-    let mut space = v1::NodeSpace::default();
-    for reader in hosted.iter().map(|replica| replica.group.reader().clone()) {
-        let total = replica_bytes(&reader).await?;
-        space.provisioned = space.provisioned.saturating_add(reader.provisioned_bytes());
-        let count = move || {
-            let freeing = reader.stored().freeing_bytes()?;
-            Ok((reader.preserved_total(), reader.deleted_bytes() + freeing))
-        };
-        let (snapshots, deleted) = run_blocking(count).await.map_err(|error| uncounted(&error))?;
-        space.volumes += total.saturating_sub(snapshots + deleted);
-        space.snapshots += snapshots;
-        space.deleted += deleted;
-    }
-    Ok(space)
 }
 
 /// The disk space that a replica takes.

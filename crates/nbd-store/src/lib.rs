@@ -92,8 +92,8 @@ pub use shard::stored::snapshot_space::SnapshotSpace;
 pub use shard::unknown::{UnknownCommand, UnknownEntry};
 pub use shard::{EntryContent, ShardWriter};
 pub use space::{
-    FileLimit, ReservationKind, ReservationResult, ReservationTally, SpaceGauge, SpaceReservation,
-    SpaceStatus,
+    FileLimit, Freeing, ReservationKind, ReservationResult, ReservationTally, SpaceGauge,
+    SpaceReservation, SpaceStatus,
 };
 pub use superseded::{SupersededMarkers, Supersession};
 pub use transfer::{

@@ -110,6 +110,18 @@ pub struct FileLimit {
     pub unallocated_bytes: u64,
 }
 
+/// The bytes that reclaim will certainly free. Omits the branches that snapshots still read,
+/// because only their scan finds out how much of them is unneeded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Freeing {
+    /// The chunks of deleted or rolled back volumes.
+    pub volumes: u64,
+    /// The preserved versions of deleted snapshots.
+    pub snapshots: u64,
+    /// All data of the replicas that the node no longer hosts.
+    pub replicas: u64,
+}
+
 /// Tracks the free and claimed space of a node. Sessions, shard writers and the checkpointer share
 /// the gauge. It needs no lock, because each counter is a conservative estimate by itself.
 pub struct SpaceGauge {
@@ -148,8 +160,8 @@ pub struct SpaceGauge {
     is_reclaimable: AtomicBool,
     /// Deleted or rolled back volumes still have rows.
     has_ended: AtomicBool,
-    /// See [`Self::freeing_bytes`].
-    freeing_slots: AtomicU64,
+    /// The fields of [`Freeing`].
+    freeing: [AtomicU64; 3],
     used_slots: AtomicU64,
 }
 
@@ -286,7 +298,7 @@ impl SpaceGauge {
             has_snapshots: AtomicBool::new(false),
             is_reclaimable: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
-            freeing_slots: AtomicU64::new(0),
+            freeing: Default::default(),
             used_slots: AtomicU64::new(0),
         };
         gauge.refresh()?;
@@ -580,17 +592,27 @@ impl SpaceGauge {
         self.is_reclaimable.store(is_reclaimable, Ordering::Relaxed);
     }
 
-    /// Records whether ended branches have rows, and how many slots they will free at least.
-    pub(crate) fn set_ended(&self, has_ended: bool, slots: u64) {
+    /// Records whether ended branches have rows, and what reclaim will free.
+    pub(crate) fn set_freeing(&self, has_ended: bool, freeing: Freeing) {
         self.has_ended.store(has_ended, Ordering::Relaxed);
-        self.freeing_slots.store(slots, Ordering::Relaxed);
+        let Freeing { volumes, snapshots, replicas } = freeing;
+        for (field, bytes) in self.freeing.iter().zip([volumes, snapshots, replicas]) {
+            field.store(bytes, Ordering::Relaxed);
+        }
     }
 
-    /// The space that deleted volumes still occupy after their checkpoint. Omits the data of
-    /// snapshots, because only their reclaim finds out how much of it is unneeded.
+    /// The space that deleted data still occupies after its checkpoint.
+    #[must_use]
+    pub fn freeing(&self) -> Freeing {
+        let [volumes, snapshots, replicas] =
+            self.freeing.each_ref().map(|field| field.load(Ordering::Relaxed));
+        Freeing { volumes, snapshots, replicas }
+    }
+
+    /// The sum of [`Self::freeing`].
     #[must_use]
     pub fn freeing_bytes(&self) -> u64 {
-        self.freeing_slots.load(Ordering::Relaxed) * CHUNK_BYTES
+        self.freeing.iter().map(|field| field.load(Ordering::Relaxed)).sum()
     }
 
     /// The factor for the size of steps that each need a commit; see [`SLOTS_PER_STEP_SCALE`].

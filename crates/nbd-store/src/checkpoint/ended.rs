@@ -83,13 +83,7 @@ impl Checkpointer {
         self.report_reclaimable();
     }
 
-    /// The slots of the ended branches that have no snapshot left.
-    pub(super) fn unneeded_slots(&self) -> u64 {
-        let unneeded = self.ended.keys().filter(|branch| !self.has_snapshots(**branch));
-        unneeded.map(|branch| self.base.counts().of(*branch)).sum()
-    }
-
-    fn has_snapshots(&self, branch: VolumeId) -> bool {
+    pub(super) fn has_snapshots(&self, branch: VolumeId) -> bool {
         let known = self.references.get(&self.base.shard_of(branch));
         known.is_some_and(|known| known.references.newest(branch).is_some())
     }

@@ -97,6 +97,7 @@ impl Checkpointer {
             Ok(())
         });
         self.deleting.retain(|shard| self.deleted.contains(shard));
+        self.report_reclaimable();
         Ok(marked?)
     }
 
@@ -113,7 +114,10 @@ impl Checkpointer {
     pub fn continue_deletion(&mut self) -> Result<(), CheckpointError> {
         let mut targets = self.shards.clone();
         targets.retain(|shard| self.deleting.contains(&shard.id));
-        targets.iter().try_for_each(|it| self.attempt_with_spare(|this| this.delete_some(it)))
+        let result =
+            targets.iter().try_for_each(|it| self.attempt_with_spare(|this| this.delete_some(it)));
+        self.report_reclaimable();
+        result
     }
 
     fn delete_some(&mut self, target: &Shard) -> Result<(), CheckpointError> {

@@ -12,7 +12,9 @@
 //! Only a parent that the frozen changes need is kept until that end.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use nbd_model::limits::CHUNK_BYTES;
 use nbd_model::{ChunkIndex, LogIndex, ShardId, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
@@ -243,7 +245,24 @@ impl Checkpointer {
     /// Tells the gauge what waits for reclaim.
     pub(super) fn report_reclaimable(&self) {
         self.gauge.space.set_reclaimable(self.has_reclaimable());
-        self.gauge.space.set_ended(!self.ended.is_empty(), self.unneeded_slots());
+        self.gauge.space.set_freeing(!self.ended.is_empty(), self.freeing());
+    }
+
+    fn freeing(&self) -> Freeing {
+        let base = &self.base;
+        let is_unread = |branch: &&VolumeId| {
+            !self.has_snapshots(**branch) && !self.deleting.contains(&base.shard_of(**branch))
+        };
+        let preserved =
+            |it| base.preserved_counts().of(it).saturating_sub(base.preserved_holes().of(it));
+        let chunks = self.ended.keys().filter(is_unread).map(|branch| base.counts().of(*branch));
+        let versions = self.reclaims.keys().filter(is_unread).map(|branch| preserved(*branch));
+        let deleted = self.shards.iter().filter(|shard| self.deleting.contains(&shard.id));
+        Freeing {
+            volumes: chunks.sum::<u64>() * CHUNK_BYTES,
+            snapshots: versions.sum::<u64>() * CHUNK_BYTES,
+            replicas: deleted.map(|it| ShardReader::new(Arc::clone(it)).checkpointed_total()).sum(),
+        }
     }
 
     /// The version that a snapshot needs if entry `change` replaces `stored`.

@@ -60,11 +60,27 @@ fn the_checkpoint_of_a_deletion_or_rollback_does_not_grow_with_the_volume() {
         assert_eq!(store.node.checkpointer.run().unwrap().chunks, 30);
         let (freed, kept) = if end.len() == 1 { (chunks - 30, 0) } else { (0, chunks) };
         assert_eq!(store.node.space.freeing_bytes(), (freed * CHUNK) as u64);
-        assert_eq!(store.node.reader.stored().freeing_bytes().unwrap(), (freed * CHUNK) as u64);
+        assert_eq!(store.node.space.freeing().volumes, (freed * CHUNK) as u64);
         store.settle();
         assert_eq!((store.slots_in_use(), store.node.space.freeing_bytes()), (kept as u64, 0));
         store.check().unwrap();
     }
+}
+
+// Bug: the data of a deleted snapshot counted as that of snapshots until it was freed.
+#[test]
+fn the_versions_of_a_branch_without_snapshots_count_as_being_freed() {
+    let chunks = RECLAIM_VERSIONS_MAX + 100;
+    let mut store = filled(Store::stepping(1), chunks);
+    let trim = Op::Trim { offset: 0, len: (chunks * CHUNK) as u64 };
+    store.run(&[Step::Snapshot(0), Step::Change(0, trim), Step::Checkpoint]);
+    assert_eq!(store.node.space.freeing_bytes(), 0);
+    store.run(&[Step::DeleteSnapshot(0)]);
+    store.node.checkpointer.run().unwrap();
+    let left = store.node.reader.preserved_total();
+    assert!(left > 0 && store.node.space.freeing().snapshots == left, "{left}");
+    store.settle();
+    assert_eq!((store.slots_in_use(), store.node.space.freeing_bytes()), (0, 0));
 }
 
 // Goal: an earlier release can still open the directory, and would never free these chunks.

@@ -185,21 +185,6 @@ impl StoredShard<'_> {
         }
     }
 
-    /// The part of [`Self::allocated_total`] that reclaim is freeing after the deletion or rollback
-    /// of volumes. Omits the branches that snapshots still read.
-    ///
-    /// # Errors
-    /// A failure of the database.
-    pub fn freeing_bytes(&self) -> Result<u64, ReadError> {
-        let (base, shard) = (&self.shard.base, self.shard.id);
-        let ended = base.database().ended_branches()?.into_keys();
-        let snapshots = &self.shard.state.read().metadata.snapshots;
-        let unneeded = ended.filter(|it| {
-            base.shard_of(*it) == shard && snapshots.references().newest(*it).is_none()
-        });
-        Ok(unneeded.map(|branch| base.counts().of(branch)).sum::<u64>() * CHUNK_BYTES)
-    }
-
     /// Whether a deleted or rolled back volume of this shard has outlasted its checkpoint.
     ///
     /// # Errors

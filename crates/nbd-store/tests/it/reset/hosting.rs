@@ -68,6 +68,21 @@ fn listed(disk: &MemoryDisk) -> Result<BTreeSet<ShardId>, OpenError> {
     Ok(store.shards().clone())
 }
 
+// Bug: the data of a replica that had moved away counted as other files until it was freed.
+#[test]
+fn the_data_of_a_deleted_replica_counts_as_being_freed_also_after_a_restart() {
+    let disk = MemoryDisk::new(1);
+    let (mut store, _) = filled(disk.dyn_disk());
+    store.shards.pop();
+    store.checkpointer.delete_shard(MOVED).unwrap();
+    let freeing = store.space.freeing();
+    assert_eq!(freeing, nbd_store::Freeing { replicas: 5 << 16, ..Default::default() });
+    let mut store = open_stored(disk.after_crash_as(CrashStyle::Kept, 0).dyn_disk());
+    assert_eq!(store.space.freeing_bytes(), (store.checkpointer.used_slots() - 2) << 16);
+    finish_deletions(&mut store).unwrap();
+    assert_eq!(store.space.freeing_bytes(), 0);
+}
+
 #[test]
 fn a_crash_leaves_the_old_replica_or_nothing_of_it() {
     let original = MemoryDisk::new(1);
