@@ -62,6 +62,9 @@ pub const SNAPSHOT_OFFER_TICKS: u32 = 40;
 /// follower gets the next entries with each heartbeat at the latest.
 pub const FOLLOWER_STALL_TICKS: u64 = 200;
 
+/// The estimated rows since its last checkpoint at which a follower delays further trims (48 GiB).
+pub const UNFLUSHED_ROWS_MAX: u64 = 12 << 16;
+
 /// Election timeouts without contact to a majority before a leader steps down.
 ///
 /// raft-rs steps down after one timeout. A CPU overload of 300 ms would then cause an election,

@@ -11,6 +11,7 @@
 //!   needs this flag if its old data directory shows it as a learner.
 //! - `AHEAD_OF_DISK`: set on a response that did not wait for the disk. The response proves that
 //!   the follower is alive, but not that its disk works.
+//! - `MAY_DELAY`: set on an append with trims, if the leader has a majority without the recipient.
 //!
 //! The flags use the field `deprecated_priority`. raft-rs uses this field only in vote requests,
 //! and earlier versions ignore it in all other messages.
@@ -36,6 +37,9 @@ const LEADS_TWO_VOTERS: u64 = 8;
 
 /// The recipient is one of the two voters.
 const TO_OTHER_VOTER: u64 = 16;
+
+/// The recipient may leave the trims of this append until after its next checkpoint.
+const MAY_DELAY: u64 = 32;
 
 /// Sets the lease flags of an outgoing message.
 pub(crate) const fn set_lease_flags(message: &mut Message, read_mode: ReadMode) {
@@ -74,6 +78,16 @@ pub(crate) fn set_two_voters(message: &mut Message) {
 pub(crate) const fn is_one_of_two_voters(heartbeat: &Message, is_voter: bool) -> bool {
     let flag = if is_voter { LEADS_TWO_VOTERS } else { TO_OTHER_VOTER };
     heartbeat.deprecated_priority & flag != 0
+}
+
+/// Flags an append as one that no commit waits for.
+pub(crate) const fn set_may_delay(append: &mut Message) {
+    append.deprecated_priority |= MAY_DELAY;
+}
+
+/// Whether this message is an append that no commit waits for.
+pub(crate) fn may_delay(message: &Message) -> bool {
+    message.msg_type == MessageType::MsgAppend && message.deprecated_priority & MAY_DELAY != 0
 }
 
 /// Flags a heartbeat response as not having waited for the disk.

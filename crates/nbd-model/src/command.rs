@@ -9,7 +9,7 @@
 //! ```text
 //!  0        4     5      6               8                              24       28          32
 //!  +--------+-----+------+---------------+------------------------------+--------+-----------+
-//!  | length | kind| flags| fragment count| session (u128)               | epoch  | reserved 0|
+//!  | length | kind| flags| fragment count| session (u128)               | epoch  | rows, or 0|
 //!  +--------+-----+------+---------------+--------------+---------------+--------+-----------+
 //!  32                40                 48              56              64
 //!  | seq (u64)       | volume (u64)     | offset (u64)  | length (u64)  | ...
@@ -70,6 +70,8 @@
 //! | 48 CheckCut, 49 ConfirmCut | 0 | 0 | offset = cut | see `cut` |
 //! | 50 DiscardCut | 0 | 0 | cut, 1 to keep checked snapshots | see `cut` |
 //!
+//! The kinds 2, 3 and 11 can have [`estimated_rows`]. In all others, that field is reserved.
+//!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
 
@@ -84,6 +86,7 @@ mod map;
 mod moves;
 mod naming;
 mod redirect;
+mod rows;
 mod schedule;
 mod snapshot;
 mod split;
@@ -113,6 +116,7 @@ pub use self::map::encode_set_map;
 pub use self::moves::MoveOrder;
 pub use self::naming::{GuardedDelete, NameVolume, SeenVolume};
 pub use self::redirect::encode_redirect_step;
+pub use self::rows::{estimated_rows, with_estimated_rows};
 pub use self::schedule::encode_configure_volume;
 pub use self::snapshot::{
     CreateSnapshotBody, NewSnapshot, UpdateSnapshotBody, encode_automatic_snapshot,
@@ -345,7 +349,8 @@ fn decode_one(data: &[u8], start: usize) -> Result<DecodedCommand, CommandError>
     let kind = CommandKind::from_u8(rest[4]).ok_or(CommandError::UnknownKind(rest[4]))?;
     let flags = rest[5];
     let fragments = u64::from(u16::from_le_bytes([rest[6], rest[7]]));
-    if flags & !kind.flags() != 0 || u32_at(rest, 28) != 0 {
+    let has_rows = u32_at(rest, rows::ROWS_AT) != 0;
+    if flags & !kind.flags() != 0 || (has_rows && !rows::may_have_rows(kind)) {
         return Err(CommandError::ReservedBits);
     }
     let header = CommandHeader {

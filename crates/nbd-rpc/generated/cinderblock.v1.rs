@@ -8219,6 +8219,9 @@ pub struct SpaceReport {
     /// Only from a leader: the receiver's last `share_version` whose share covers all reservations.
     #[prost(fixed64, optional, tag = "15")]
     pub confirmed_share: ::core::option::Option<u64>,
+    /// The replica has applied many trims that no checkpoint covers yet. Further trims should wait.
+    #[prost(bool, tag = "16")]
+    pub awaits_checkpoint: bool,
 }
 /// The content of `RaftMessage.traces`.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -86,3 +86,7 @@ pub const SILENT_TICKS: u32 = 48;
 /// Maximum number of silent periods; see [`SILENT_TICKS`]. Each period doubles, for a total of 8.4
 /// s. A leader that survives all periods has a majority without this replica.
 pub const SILENCES_MAX: u32 = 3;
+
+/// The estimated rows since its last checkpoint at which a replica asks its leader to wait with
+/// further trims (16 GiB). It is so far below the group's own limit that a late report is harmless.
+pub const AWAITED_ROWS: u64 = nbd_consensus::limits::UNFLUSHED_ROWS_MAX / 3;

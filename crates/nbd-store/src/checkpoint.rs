@@ -158,6 +158,13 @@ impl CheckpointGauge {
         self.dirty_log_bytes() >= self.log_bytes
             || self.space.pending() >= self.log_bytes / 512
             || self.dirty.is_due()
+            || self.is_awaited()
+    }
+
+    /// Whether a replica has requested a checkpoint since the last one began.
+    #[must_use]
+    pub fn is_awaited(&self) -> bool {
+        self.dirty.is_awaited()
     }
 }
 
@@ -479,6 +486,7 @@ impl Checkpointer {
         self.gauge.dirty.start(self.gauge.dirty.newest());
         space.set_cleared(false);
         self.gauge.dirty.set_due(false);
+        self.gauge.dirty.set_awaited(false);
         for shard in &self.shards {
             let mut state = shard.state.write();
             let is_new = state.metadata.applied != self.records[&shard.id].applied;

@@ -12,6 +12,8 @@ pub(crate) struct DirtyLog {
     frozen: AtomicU64,
     /// A checkpoint is due, however short the log is.
     is_due: AtomicBool,
+    /// A replica's further trims wait for a checkpoint.
+    is_awaited: AtomicBool,
 }
 
 impl DirtyLog {
@@ -43,6 +45,14 @@ impl DirtyLog {
 
     pub(crate) fn is_due(&self) -> bool {
         self.is_due.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_awaited(&self, is_awaited: bool) {
+        self.is_awaited.store(is_awaited, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.is_awaited.load(Ordering::Relaxed)
     }
 
     /// Bytes that the next checkpoint will cover.

@@ -182,6 +182,17 @@ impl ShardWriter {
         Ok(outcomes)
     }
 
+    /// Makes a checkpoint due, however short the log is, and ends the pacing of a running one.
+    pub fn request_checkpoint(&self) {
+        self.shard.dirty.set_awaited(true);
+    }
+
+    /// Whether the node's last checkpoint has failed for lack of space.
+    #[must_use]
+    pub fn checkpoint_lacks_space(&self) -> bool {
+        self.shard.space.checkpoint_lacks_space()
+    }
+
     /// The group's members as of the last entry applied.
     #[must_use]
     pub fn membership(&self) -> Membership {

@@ -86,6 +86,7 @@ impl Group {
         if self.log_frozen {
             strip_log_updates(&mut message);
         }
+        self.delay_rows(&mut message);
         let (kind, from, term) = (message.msg_type, message.from, message.term);
         if kind == MessageType::MsgSnapshot {
             let append = self.append_for_offer(&message);

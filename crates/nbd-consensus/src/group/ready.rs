@@ -26,6 +26,7 @@ impl Group {
         let members_change = committed.iter().any(|e| e.entry_type != EntryType::EntryNormal);
         // From here on raft-rs reads the entries through the cache.
         self.raw.mut_store().append(&entries);
+        entries.iter().for_each(|entry| self.unflushed.appended(entry.index, &entry.data));
         self.raw.advance_append_async(ready);
         self.emit_append(&entries, immediate, deferred, members_change, effects);
         self.emit_committed(&committed, effects);
@@ -56,6 +57,7 @@ impl Group {
         for mut message in immediate {
             message_flags::set_needed_above(&mut message, self.needed_above);
             message_flags::set_lease_flags(&mut message, self.config.read_mode);
+            self.permit_delay(&mut message);
             if voters.len() == 2 && voters.iter().any(|voter| voter.get() == message.to) {
                 message_flags::set_two_voters(&mut message);
             }

@@ -10,6 +10,7 @@ use nbd_planted::{Fault, is_planted};
 use raft::eraftpb::{EntryType, Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, StateRole, Storage as _};
 
+use super::unflushed::UnflushedRows;
 use super::{Group, raw_node};
 use crate::config::RecoveredGroup;
 use crate::effect::{Effects, HardState, SnapshotOffer};
@@ -60,6 +61,7 @@ impl Group {
     pub(super) fn checkpointed(&mut self, index: LogIndex, term: Term) {
         let store = self.raw.mut_store();
         assert!(index.0 <= store.applied(), "checkpoint {index} is beyond the applied index");
+        self.unflushed.checkpointed(index.0);
         if store.offered().is_none_or(|offered| offered < index.0) {
             store.offer(index.0, term.0, self.members.forget_before(index.0));
         }
@@ -176,6 +178,7 @@ impl Group {
         self.members = MembershipHistory::new(index.0, recovered.membership);
         self.handed_out = index.0;
         self.log_frozen = false;
+        self.unflushed = UnflushedRows::default();
         self.offer_applied();
         let raft = &mut self.raw.raft;
         raft.become_follower(raft.term, leader);

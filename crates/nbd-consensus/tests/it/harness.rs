@@ -12,7 +12,11 @@ use nbd_consensus::{
     Leadership, MessageError, OutMessage, Proposal, ReadMode, RecoveredGroup, RejectReason, Role,
     Ticket, Timestamp, decode_change,
 };
-use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, ShardId, Term};
+use nbd_model::command::with_estimated_rows;
+use nbd_model::{
+    Epoch, LogIndex, Membership, MembershipChange, ReplicaId, SessionId, ShardId, Term, VolumeId,
+    encode_trim,
+};
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
@@ -67,7 +71,7 @@ struct Checkpoint {
 pub(crate) struct Node {
     id: ReplicaId,
     config: GroupConfig,
-    group: Group,
+    pub(crate) group: Group,
     disk: Disk,
     /// Appends handed out and not durable.
     appends: VecDeque<Append>,
@@ -128,8 +132,18 @@ pub(crate) struct Cluster {
     tickets: u64,
 }
 
+/// The estimated rows of each proposed trim.
+pub(crate) const TRIM_ROWS: u64 = 1 << 16;
+
+/// Added to the ticket of a trim.
+const TRIM_TICKET: u64 = 1 << 40;
+
 /// Data that no other proposal has.
 pub(crate) fn data_of(ticket: Ticket) -> Bytes {
+    if ticket.0 >= TRIM_TICKET {
+        let trim = encode_trim(SessionId(1), Epoch::FIRST, ticket.0, VolumeId(1), 0, 1 << 32);
+        return with_estimated_rows(&trim, TRIM_ROWS);
+    }
     Bytes::from(format!("data of {}", ticket.0))
 }
 
@@ -336,7 +350,15 @@ impl Cluster {
     }
 
     pub(crate) fn propose(&mut self, at: usize, count: u64) -> Vec<Ticket> {
-        let tickets: Vec<_> = (1..=count).map(|n| Ticket(self.tickets + n)).collect();
+        self.propose_from(at, self.tickets, count)
+    }
+
+    pub(crate) fn propose_trims(&mut self, at: usize, count: u64) -> Vec<Ticket> {
+        self.propose_from(at, TRIM_TICKET + self.tickets, count)
+    }
+
+    fn propose_from(&mut self, at: usize, last_ticket: u64, count: u64) -> Vec<Ticket> {
+        let tickets: Vec<_> = (1..=count).map(|n| Ticket(last_ticket + n)).collect();
         self.tickets += count;
         self.nodes[at].open.extend(&tickets);
         let proposal = |&ticket: &Ticket| Proposal { ticket, data: data_of(ticket) };

@@ -8,3 +8,4 @@ mod membership;
 mod one_voter;
 mod random;
 mod replication;
+mod unflushed;

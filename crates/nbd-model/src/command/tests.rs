@@ -188,7 +188,7 @@ fn invalid_fields_are_rejected() {
     assert_eq!(change(&write, 4, 99), Err(CommandError::UnknownKind(99)));
     assert_eq!(change(&write, 5, 1), Err(CommandError::ReservedBits));
     assert_eq!(change(&trim, 5, 2), Err(CommandError::ReservedBits));
-    assert_eq!(change(&trim, 28, 1), Err(CommandError::ReservedBits));
+    assert_eq!(change(&write, 28, 1), Err(CommandError::ReservedBits));
     assert_eq!(change(&write, 6, 3), Err(CommandError::BadLength));
     assert_eq!(change(&trim, 6, 1), Err(CommandError::BadLength));
     assert_eq!(change(&write, 56, 7), Err(CommandError::BadLength));

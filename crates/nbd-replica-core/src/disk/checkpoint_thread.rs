@@ -461,8 +461,9 @@ impl CheckpointThread {
         let is_urgent = since.is_some() || is_splitting || self.should_free_space();
         // Until the checkpoint ends, each new block of the log can claim a whole chunk.
         let claims = self.checkpointer.dirty_log_bytes() * BLOCKS_PER_CHUNK as u64;
-        let must_hurry =
-            || is_urgent || self.handle.is_awaited() || self.space.available_bytes() <= claims;
+        let gauge = self.checkpointer.gauge();
+        let is_awaited = || self.handle.is_awaited() || gauge.is_awaited();
+        let must_hurry = || is_urgent || is_awaited() || self.space.available_bytes() <= claims;
         let lent_slots = self.checkpointer.lent_slots();
         let measure = || {
             // The thread's loop reports a failure after the checkpoint.

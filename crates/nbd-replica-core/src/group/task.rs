@@ -486,6 +486,7 @@ impl GroupTask {
                 traced: appends.next().unwrap_or_default(),
             });
         }
+        self.space.set_awaits_checkpoint(self.parts.replica.awaits_checkpoint());
         let mut space = self.space.reports(&actions.send, self.parts.replica.summary().applied);
         let piggyback = Piggyback { traces: self.trace.notes(), space: &mut space };
         let from = self.parts.replica_id;

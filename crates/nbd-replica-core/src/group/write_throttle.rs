@@ -400,6 +400,13 @@ impl WriteThrottle {
         }
     }
 
+    /// Records that a peer waits for a checkpoint of trims. Slower writes cannot help its replay.
+    pub(crate) fn excuse_replay(&self, peer: ReplicaId) {
+        if let Some(replay) = self.replays.lock().get_mut(&peer) {
+            replay.is_excused = true;
+        }
+    }
+
     /// Lifts all limits. Call this when the group stops.
     pub(crate) fn clear(&self) {
         let mut resyncs = self.resyncs.lock();

@@ -352,13 +352,16 @@ impl ControlLeader<'_> {
         let mut step = None;
         if let Some(before) = before.filter(|it| request.in_steps && force && size < it.size) {
             let checkpoints = &self.shard.hosting.reservations.checkpoints;
-            step = checkpoints.admit_shrink(self.reader(), volume, size..before.size).await;
+            step = checkpoints.admit_shrink(&self.shard.group, volume, size..before.size).await;
             if step.is_none() {
                 return Ok(v1::ResizeVolumeReply { volume: Some(wire::volume(&before)) });
             }
         }
         let size = step.as_ref().map_or(size, |step| step.size);
-        let command = command::encode_resize_volume(volume, from, size, force, now_ms);
+        let mut command = command::encode_resize_volume(volume, from, size, force, now_ms);
+        if let Some(step) = &step {
+            command = step.range.mark(self.reader(), command);
+        }
         let admitted = self.admit(command).await?;
         // In a cluster with quotas, `admitted` keeps rollbacks out until the outcome is known.
         if let Some((branch, info)) = branch.zip(self.reader().volume(volume))

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use nbd_consensus::limits::UNFLUSHED_ROWS_MAX;
 use nbd_consensus::{CommittedEntry, Entry, EntryKind, Timestamp};
 use nbd_model::{LogIndex, Outcome};
 use nbd_store::EntryContent;
+use tracing::info;
 
 use super::{PendingRequest, ShardReplica};
 use crate::event::{Actions, ReplicaReply};
+use crate::limits::AWAITED_ROWS;
 
 impl<R> ShardReplica<R> {
     /// Applies committed entries and answers their proposers. Returns the last index applied.
@@ -70,6 +73,25 @@ impl<R> ShardReplica<R> {
         actions.commit_times.push(Duration::from_nanos(now.0.saturating_sub(since.0)));
         let answers = outcomes.into_iter().map(ReplicaReply::Outcome);
         actions.answers.extend(replies.into_iter().zip(answers));
+    }
+
+    /// Whether further trims should wait for this replica's next checkpoint.
+    #[must_use]
+    pub fn awaits_checkpoint(&self) -> bool {
+        self.group.unflushed_rows() >= AWAITED_ROWS && !self.writer.checkpoint_lacks_space()
+    }
+
+    pub(super) fn tick_unflushed_rows(&mut self) {
+        // A checkpoint without space may need exactly the trims that would wait for it.
+        self.group.limit_unflushed_rows(!self.writer.checkpoint_lacks_space());
+        if self.awaits_checkpoint() {
+            self.writer.request_checkpoint();
+        }
+        let is_at_limit = self.group.unflushed_rows() >= UNFLUSHED_ROWS_MAX;
+        if is_at_limit && !self.was_at_rows_limit {
+            info!(shard = %self.shard, "large trims wait for a checkpoint: the replica may lag");
+        }
+        self.was_at_rows_limit = is_at_limit;
     }
 
     pub(super) fn answer_barriers(&mut self, actions: &mut Actions<R>) {

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
+use nbd_consensus::limits::UNFLUSHED_ROWS_MAX;
+use nbd_model::command::with_estimated_rows;
 use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use nbd_model::{
-    Outcome, Rejection, SessionId, ShardId, VolumeId, WriteBuilder, WriterId, encode_trim,
-    encode_write_zeroes,
+    FormatLevel, Outcome, Rejection, SessionId, ShardId, VolumeId, WriteBuilder, WriterId,
+    encode_trim, encode_write_zeroes,
 };
 use nbd_session::Query;
 use rand::RngExt;
@@ -249,6 +251,10 @@ impl World {
                 (operation, command)
             }
         };
+        // Real ranges here are tiny. With such estimates, followers delay some of them.
+        let is_marked = choice >= 8 && self.profile.last_level() >= FormatLevel::ENDED_BRANCHES;
+        let rows = seq % 3 * UNFLUSHED_ROWS_MAX / 2;
+        let command = if is_marked { with_estimated_rows(&command, rows) } else { command };
         let now = link.session.submit(seq, command, operation);
         self.clients[client].outstanding.insert(operation, Some(seq));
         self.record(&TraceEvent::Request { client, operation: operation.0 });

@@ -72,7 +72,7 @@ impl World {
     }
 
     /// The remaining time for which a node's disk hangs, if any.
-    fn hangs_for(&self, n: usize) -> Option<Nanos> {
+    pub(super) fn hangs_for(&self, n: usize) -> Option<Nanos> {
         let left = self.nodes[n].hangs_until.0.saturating_sub(self.schedule.now().0);
         (left > 0).then_some(left)
     }

@@ -38,6 +38,10 @@ const ELECTION_TICKS: u32 = 12;
 /// Probability that a node takes a step of its reclaim at a tick, in parts per million.
 const RECLAIM_PPM: u32 = 300_000;
 
+/// The chance at each tick that a requested checkpoint runs. The product looks every 8 ticks, so it
+/// waits for 4 on average.
+const AWAITED_CHECKPOINT_PPM: u32 = 250_000;
+
 #[derive(Debug)]
 pub(super) struct Node {
     name: NodeName,
@@ -408,6 +412,12 @@ impl World {
         }
         if let Some(running) = &mut self.nodes[n].running {
             running.coarse = coarse;
+        }
+        if self.nodes[n].running.as_ref().is_some_and(|it| it.checkpointer.gauge().is_awaited())
+            && self.hangs_for(n).is_none()
+            && self.rng.chance(AWAITED_CHECKPOINT_PPM)
+        {
+            self.checkpoint(n);
         }
         if self.user.rng.chance(RECLAIM_PPM) {
             self.reclaim(n);

@@ -48,8 +48,8 @@ fn the_trace_names_events_and_nodes() {
 // Goal: a run could pass because the user's commands never reach the log, or nobody checks them.
 #[test]
 fn a_run_uses_snapshots_and_clones() {
-    let profile = Profile::named("snapshots", 1).expect("the profile exists");
-    let counts = run(1, Profile { large_writes_ppm: 0, ..profile }, None, false).counts;
+    let profile = Profile::named("snapshots", 2).expect("the profile exists");
+    let counts = run(2, Profile { large_writes_ppm: 0, ..profile }, None, false).counts;
     for what in [
         "snapshots taken",
         "snapshots deleted",

@@ -87,12 +87,15 @@ pub(crate) struct SpaceKeeper {
     confirmed: BTreeMap<ReplicaId, u64>,
     /// On the leader: a share has shrunk, and a recount of another shard may be waiting.
     owes_confirmation: bool,
+    /// See [`SpaceReport::awaits_checkpoint`].
+    awaits_checkpoint: bool,
 }
 
 /// The last report sent to a replica.
 struct SentReport {
     tick: u64,
-    trims_only: bool,
+    /// Whether the log was kept for trims, and whether the replica awaited a checkpoint.
+    flags: (bool, bool),
     question: u64,
     /// The own version of a share, and the confirmed one of the receiver.
     shares: (u64, Option<u64>),
@@ -143,7 +146,12 @@ impl SpaceKeeper {
             unled_ticks: 0,
             confirmed: BTreeMap::new(),
             owes_confirmation: false,
+            awaits_checkpoint: false,
         }
+    }
+
+    pub(crate) const fn set_awaits_checkpoint(&mut self, awaits_checkpoint: bool) {
+        self.awaits_checkpoint = awaits_checkpoint;
     }
 
     /// Returns the reports to send along with `messages`.
@@ -160,7 +168,8 @@ impl SpaceKeeper {
     }
 
     fn report_to(&mut self, to: ReplicaId, applied: LogIndex) -> Option<SpaceReport> {
-        let trims_only = self.node.gauge.keeps_log_for_trims();
+        let awaits_checkpoint = self.awaits_checkpoint;
+        let flags = (self.node.gauge.keeps_log_for_trims(), awaits_checkpoint);
         let question = self.question.as_ref().map_or(0, |question| question.number);
         let answers = self.answer.is_some() && self.asked.is_some_and(|(who, _)| who == to);
         let confirmed_share = self.leads.then(|| self.confirmed.get(&to).copied().unwrap_or(0));
@@ -170,19 +179,19 @@ impl SpaceKeeper {
         let interval = if is_awaited { 1 } else { REPORT_TICKS };
         let is_due = self.sent.get(&to).is_none_or(|sent| {
             self.ticks - sent.tick >= interval
-                || sent.trims_only != trims_only
+                || sent.flags != flags
                 || sent.question != question
                 || sent.shares != shares
         });
         if !is_due && !answers {
             return None;
         }
-        self.sent.insert(to, SentReport { tick: self.ticks, trims_only, question, shares });
+        self.sent.insert(to, SentReport { tick: self.ticks, flags, question, shares });
         let answer = if answers { self.answer.take() } else { None };
         let report = answer.unwrap_or_else(|| self.node.report(&self.reader, applied, 0));
         let report = self.within_share(report);
         let shards = self.node.shares.replay_divisor(self.reader.shard()).unwrap_or(report.shards);
-        Some(SpaceReport { question, confirmed_share, shards, ..report })
+        Some(SpaceReport { question, confirmed_share, shards, awaits_checkpoint, ..report })
     }
 
     /// The result of a recount may be older than the last change of the share.
@@ -232,6 +241,9 @@ impl SpaceKeeper {
         if report.file_slots.saturating_add(report.disk_slots) < SPARE_SLOTS {
             // Slower writes and paused flattens cannot help a resync that waits for space.
             group.write_throttle().forget(from);
+        }
+        if report.awaits_checkpoint {
+            group.write_throttle().excuse_replay(from);
         }
         if let Some(pending) = self.question.as_mut().filter(|asked| asked.number == answered) {
             pending.answered.push(from);
@@ -285,6 +297,8 @@ impl SpaceKeeper {
         if self.question.is_some()
             || self.misses_voter
             || self.owes_confirmation
+            || self.ledger.has_awaited_checkpoint()
+            || !self.space.are_followers_ready()
             || self.ticks.is_multiple_of(REPORT_TICKS)
         {
             self.update_limit(&status());
@@ -312,6 +326,7 @@ impl SpaceKeeper {
             self.end_takeover();
             *self.space.full_logs.lock() = FullLogs::default();
             *self.space.shortage.lock() = None;
+            self.space.delay_trims(false);
             self.space.completed.send_replace(self.space.requested.load(Ordering::Relaxed));
         }
     }
@@ -356,6 +371,7 @@ impl SpaceKeeper {
             .allow(ReservationLimit { limit, ..allowance }, self.ledger.whole_limit(&members));
         *self.space.full_logs.lock() = self.ledger.full_logs(&members);
         *self.space.shortage.lock() = self.ledger.shortage(&members);
+        self.space.delay_trims(self.ledger.majority_awaits_checkpoint(&members));
         if provisional.is_some() {
             // Wakes the mutations that may fit by now.
             self.space.is_provisional.send_replace(true);
@@ -437,6 +453,7 @@ impl SpaceKeeper {
 impl Drop for SpaceKeeper {
     fn drop(&mut self) {
         self.node.shares.remove(self.reader.shard());
+        self.space.delay_trims(false);
     }
 }
 

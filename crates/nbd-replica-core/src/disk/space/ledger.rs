@@ -253,6 +253,24 @@ impl Ledger {
         Shortage::of(&voters.filter_map(|voter| newest(voter.replica)).collect::<Vec<_>>())
     }
 
+    /// Whether the last report of any replica asks further trims to wait.
+    pub(super) fn has_awaited_checkpoint(&self) -> bool {
+        self.reports.values().any(|it| it.newest.report.awaits_checkpoint)
+    }
+
+    /// Whether a further trim could commit only at a voter that asks it to wait. `members` includes
+    /// this replica.
+    pub(super) fn majority_awaits_checkpoint(&self, members: &[MemberProgress]) -> bool {
+        let voters = members.iter().filter(|member| member.voter);
+        let majority = voters.clone().count() / 2 + 1;
+        let awaits = |voter: &MemberProgress| {
+            self.reports.get(&voter.replica).is_some_and(|it| it.newest.report.awaits_checkpoint)
+        };
+        let mut active = voters.filter(|voter| voter.active);
+        let ready = active.clone().filter(|it| !(it.needs_resync || it.replaying || awaits(it)));
+        ready.count() < majority && active.any(awaits)
+    }
+
     /// Finds the voters with full logs. `members` includes this replica.
     pub(super) fn full_logs(&self, members: &[MemberProgress]) -> FullLogs {
         let voters = members.iter().filter(|member| member.voter);
@@ -381,6 +399,22 @@ mod tests {
         let mut ledger = leader([500, 70]);
         ledger.on_own_report(id(1), report(10, 30), 5);
         assert_eq!(ledger.allowance(&members()).limit, 35, "the leader's own disk counts, too");
+    }
+
+    #[test]
+    fn trims_wait_only_for_a_follower_that_the_majority_needs() {
+        let (mut ledger, mut members) = (leader([500, 70]), members());
+        let awaiting = SpaceReport { awaits_checkpoint: true, ..report(10, 70) };
+        ledger.on_report(id(3), awaiting);
+        assert!(!ledger.majority_awaits_checkpoint(&members));
+        members[1].replaying = true;
+        assert!(ledger.majority_awaits_checkpoint(&members));
+        members[1].replaying = false;
+        ledger.on_report(id(2), awaiting);
+        assert!(ledger.majority_awaits_checkpoint(&members));
+        // The last report of a silent replica would otherwise hold for ever.
+        (members[1].active, members[2].active) = (false, false);
+        assert!(!ledger.majority_awaits_checkpoint(&members));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use nbd_front::finder::send_changed;
 use nbd_model::ReplicaId;
 use nbd_model::limits::CHUNK_BYTES;
 use nbd_rpc::v1::SpaceReport;
@@ -34,6 +35,8 @@ pub struct ShardSpace {
     pub(super) full_logs: Mutex<FullLogs>,
     /// Known only to a leader.
     pub(super) shortage: Mutex<Option<Shortage>>,
+    /// On a leader: the majority needs a follower that has not yet flushed the last trims.
+    delays_trims: watch::Sender<bool>,
     /// Sequence number of the latest recount request.
     pub(super) requested: AtomicU64,
     /// The latest request that a finished recount covers.
@@ -56,6 +59,7 @@ impl Default for ShardSpace {
             is_provisional: watch::Sender::new(false),
             full_logs,
             shortage,
+            delays_trims: watch::Sender::new(false),
             requested,
             completed,
             snapshots,
@@ -109,6 +113,21 @@ impl ShardSpace {
             completed.wait_for(|completed| *completed >= request),
         )
         .await;
+    }
+
+    pub(crate) fn delay_trims(&self, delays: bool) {
+        send_changed(&self.delays_trims, delays);
+    }
+
+    /// Whether a majority can take another trim. Always true unless this replica leads.
+    pub(crate) fn are_followers_ready(&self) -> bool {
+        !*self.delays_trims.borrow()
+    }
+
+    /// Waits until [`Self::are_followers_ready`].
+    pub(crate) async fn followers_ready(&self) {
+        // `self` holds the sender, so the wait cannot fail.
+        let _ = self.delays_trims.subscribe().wait_for(|delays| !delays).await;
     }
 
     /// Returns the replicas that should not lead, because their logs accept only commands that free

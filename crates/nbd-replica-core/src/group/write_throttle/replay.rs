@@ -26,11 +26,13 @@ pub(super) struct PeerReplay {
     pub(super) last_active: Instant,
     /// The bytes per second that clients may write.
     pub(super) limit: Option<u64>,
+    /// The peer has waited for a checkpoint of trims in the current window.
+    pub(super) is_excused: bool,
 }
 
 impl PeerReplay {
     pub(super) const fn new(start: ReplaySample) -> Self {
-        Self { start, last_active: start.at, limit: None }
+        Self { start, last_active: start.at, limit: None, is_excused: false }
     }
 
     /// Limits writes to 3/4 of the replay's rate, once the replay is less than 1/8 faster.
@@ -40,6 +42,10 @@ impl PeerReplay {
             return;
         }
         let start = std::mem::replace(&mut self.start, now);
+        if std::mem::take(&mut self.is_excused) {
+            self.limit = None;
+            return;
+        }
         let written = now.written - start.written;
         let replayed = (start.remaining + written).saturating_sub(now.remaining);
         if now.remaining > 0 && (self.limit.is_some() || replayed < written + written / 8) {
@@ -66,6 +72,18 @@ mod tests {
             replay.measure(sample);
         }
         replay.limit.map(|limit| limit >> 20)
+    }
+
+    #[test]
+    fn a_wait_for_a_checkpoint_limits_no_writes() {
+        let start = ReplaySample { at: Instant::now(), written: 0, remaining: 1 << 40 };
+        let mut replay = PeerReplay::new(start);
+        for (window, is_excused) in [(1, true), (2, false), (3, true)] {
+            let (at, written) = (start.at + window * WINDOW, u64::from(window) << 30);
+            replay.is_excused |= is_excused;
+            replay.measure(ReplaySample { at, written, remaining: start.remaining + written });
+            assert_eq!(replay.limit.is_none(), is_excused);
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use nbd_relay::{Credit, RequestFailure};
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::spawn_blocking;
 use nbd_session::{Query, QueryId};
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::mpsc;
 use tracing::error;
 
 use super::attachments::{AttachmentGuard, Attachments};
@@ -25,7 +25,7 @@ use super::permit::Permit;
 use super::read::{CachedRead, FinishedRead, LocalQuery, QueryError, ReadTarget};
 use super::space::ExactReservation;
 use super::{HostedShard, trim};
-use crate::disk::range_pace::AdmittedRange;
+use crate::disk::range_pace::{AdmittedRange, ClientTurns};
 use crate::fairness::{Entrance, Turn};
 use crate::group::attachment::{Attachment, InFlightRequest};
 use crate::group::clock;
@@ -44,7 +44,7 @@ pub struct HostedAttachment {
     guard: AttachmentGuard,
     entrance: Entrance,
     /// The trims and write-zeroes of the session that must wait take turns.
-    range_turn: Arc<Mutex<()>>,
+    range_turn: Arc<ClientTurns>,
 }
 
 /// What a mutation waits for before it reserves space.
@@ -215,6 +215,7 @@ impl HostedAttachment {
                     it = pace.admit(checkpoints, group, &range_turn, &header) => range = it,
                     () = answers.closed() => return,
                 }
+                mutation.command = range.mark(group.reader(), mutation.command);
             }
             let (space, reader) = (group.space(), group.reader());
             let reservation = match reservations.try_reserve(space, &header) {
@@ -292,7 +293,8 @@ impl HostedAttachment {
         let keeps_edges =
             || reservation.downcast_ref::<ExactReservation>().is_some_and(|it| it.keeps_edges);
         let zeroes_edges = trim::has_edges(header) && !keeps_edges();
-        let command = if zeroes_edges { trim::with_zeroed_edges(header) } else { command };
+        let command =
+            if zeroes_edges { trim::with_zeroed_edges(header, &command) } else { command };
         let in_flight = InFlightRequest::begin(self.attachment(), Timestamp(arrived_ns));
         let reservation = MutationReservation {
             _share: share,

@@ -6,7 +6,7 @@
 //! stays, so only one of the two takes effect if the front end repeats the trim.
 
 use bytes::Bytes;
-use nbd_model::command::encode_write_zeroes;
+use nbd_model::command::{encode_write_zeroes, estimated_rows, with_estimated_rows};
 use nbd_model::limits::BLOCK_BYTES;
 use nbd_model::{CommandHeader, CommandKind};
 
@@ -17,7 +17,8 @@ pub(super) const fn has_edges(header: &CommandHeader) -> bool {
 }
 
 /// The write-zeroes that stands for a trim.
-pub(super) fn with_zeroed_edges(trim: &CommandHeader) -> Bytes {
+pub(super) fn with_zeroed_edges(trim: &CommandHeader, command: &[u8]) -> Bytes {
     let CommandHeader { session, epoch, seq, volume, offset, length, .. } = *trim;
-    encode_write_zeroes(session, epoch, seq, volume, offset, length, false)
+    let zeroes = encode_write_zeroes(session, epoch, seq, volume, offset, length, false);
+    with_estimated_rows(&zeroes, estimated_rows(command))
 }

@@ -124,30 +124,84 @@ fn a_later_step_of_a_shrink_refuses_another_volume() {
 }
 
 mod long {
-    use nbd_testkit::tools;
+    use std::time::Duration;
+
+    use nbd_model::FormatLevel;
+    use nbd_testkit::{NodeProcess, SlowDisk, tools};
 
     use super::*;
+    use crate::replication::builder;
     use crate::support::small_disk::SmallDisk;
 
     const CHUNK: u64 = 64 << 10;
 
     /// The number of chunks that each checkpoint of the node has changed or removed.
-    fn chunks_of_checkpoints(cluster: &Cluster) -> Vec<u64> {
-        let log = cluster.node().stderr();
+    fn chunks_of_checkpoints(node: &NodeProcess) -> Vec<u64> {
+        let log = node.stderr();
         let counts = log.split(", chunks: ").skip(1).filter_map(|rest| rest.split_once(','));
         counts.map(|(count, _)| count.parse().unwrap()).collect()
     }
 
     /// Allocated zeroes take space in the image's file system, but not on the host.
+    fn spawn_on(disk: &SmallDisk, directory: &str, node: &mut NodeProcess) {
+        let data = disk.path().canonicalize().unwrap().join(directory).display().to_string();
+        node.set_argument(&format!("--data-dir={data}"));
+        node.set_environment("SLOW_DISK_DIRECTORY", &data);
+        node.set_environment("RUST_LOG", "info,nbd_replica_core::disk::checkpoint_thread=debug");
+        node.spawn();
+    }
+
     fn node_on(disk: &SmallDisk) -> Cluster {
         let mut cluster = Cluster::builder().prepare();
-        let data = format!("--data-dir={}", disk.path().join("data").display());
-        cluster.node_mut().set_argument(&data);
-        let reports = "info,nbd_replica_core::disk::checkpoint_thread=debug";
-        cluster.node_mut().set_environment("RUST_LOG", reports);
-        cluster.node_mut().spawn();
+        spawn_on(disk, "data", cluster.node_mut());
         cluster.wait_until_serving();
         cluster
+    }
+
+    // Bug: one checkpoint got all ranges that a follower had missed, or had been too slow for.
+    #[test]
+    fn no_checkpoint_of_a_follower_grows_with_its_lag() {
+        const DATA: u64 = 96 * GIB;
+        let disk = match SmallDisk::mount(8 * DATA) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let mut cluster = builder().prepare();
+        let disks = [0, 1, 2].map(|at| {
+            let slow = SlowDisk::install(cluster.at_mut(at));
+            spawn_on(&disk, &format!("data-{at}"), cluster.at_mut(at));
+            slow
+        });
+        cluster.wait_until_serving();
+        let leader = cluster.wait_leader();
+        let followers = [1, 2].map(|next| (leader + next) % 3);
+        let (api, latest) = (Snapshots::of(&cluster), FormatLevel::LATEST.get());
+        wait_until("the latest level", || api.get("/cluster/upgrade")["level"] == latest);
+        api.create_volume("huge", SIZE);
+        let mut client = cluster.at(leader).connect("huge").unwrap();
+        // The bytes of the largest checkpoint, once all data has changed after the `earlier` ones.
+        let largest = |node: &NodeProcess, earlier: usize| {
+            let chunks = || chunks_of_checkpoints(node).split_off(earlier);
+            let flushed = || chunks().iter().sum::<u64>() * CHUNK;
+            while let before @ ..DATA = flushed() {
+                wait_until("the next checkpoint", || flushed() > before);
+            }
+            chunks().into_iter().max().unwrap() * CHUNK
+        };
+
+        cluster.at_mut(followers[0]).kill_9();
+        client.write_zeroes(0, DATA, true).unwrap();
+        cluster.at_mut(followers[0]).start();
+        let [missed, _] = followers.map(|at| largest(cluster.at(at), 0));
+        assert!(missed <= 52 * GIB, "one checkpoint had {} GiB", missed / GIB);
+
+        let earlier = followers.map(|at| (at, chunks_of_checkpoints(cluster.at(at)).len()));
+        followers.iter().for_each(|at| disks[*at].delay_syncs(Duration::from_millis(100)));
+        client.trim(0, DATA).unwrap();
+        let slow = earlier.map(|(at, earlier)| largest(cluster.at(at), earlier) / GIB);
+        // The leader waits for one follower. The other one has only its own limit.
+        assert!(slow[0].min(slow[1]) <= 32 && slow[0].max(slow[1]) <= 52, "{slow:?} GiB");
+        cluster.wait_until_equal();
     }
 
     // Bug: a write got `ENOSPC` after three steps of the scan for a deleted snapshot's chunks.
@@ -193,7 +247,7 @@ mod long {
             client.write_zeroes(20 * GIB, 4 * GIB, false).unwrap();
             checkpoints(&cluster, 0) > before + 1.0
         });
-        let (mut sizes, earlier) = (vec![SIZE], chunks_of_checkpoints(&cluster).len());
+        let (mut sizes, earlier) = (vec![SIZE], chunks_of_checkpoints(cluster.node()).len());
         while sizes[sizes.len() - 1] > 4096 {
             sizes.push(api.resize_partly("huge", 4096));
         }
@@ -202,7 +256,7 @@ mod long {
         let stored = api.get("/volumes/huge")["allocated"].as_u64().unwrap();
         // A step has 4 GiB. The running checkpoint can have two steps, and the next one a third.
         assert!(stored <= 12 * GIB + MIB, "the last checkpoints must free {stored} bytes");
-        let of_shrink = || chunks_of_checkpoints(&cluster).split_off(earlier);
+        let of_shrink = || chunks_of_checkpoints(cluster.node()).split_off(earlier);
         wait_until("the last step", || of_shrink().iter().sum::<u64>() >= 16 * GIB / CHUNK);
         assert!(of_shrink().iter().all(|it| it * CHUNK <= 8 * GIB + MIB), "{:?}", of_shrink());
         assert_eq!(api.resize_partly("huge", SIZE), SIZE);
