@@ -44,6 +44,7 @@ mod allocate;
 mod batch;
 mod ended;
 mod error;
+mod gauge;
 mod histories;
 mod hosting;
 mod inherit;
@@ -77,6 +78,7 @@ use self::allocate::PlacementResult;
 use self::batch::Batch;
 use self::error::data_error;
 pub use self::error::{CheckpointError, FormError, ReceiveError};
+pub use self::gauge::CheckpointGauge;
 pub use self::hosting::SpaceWaits;
 use self::pace::Steps;
 pub use self::pace::{Pace, PacePlan, Progress, Speed};
@@ -134,38 +136,6 @@ pub enum PartialDamagePolicy {
     Refuse,
     /// The block becomes unreadable as a whole, and the log is freed.
     Accept,
-}
-
-/// Shows the checkpoint backlog to the threads that schedule checkpoints. Cheap to clone.
-#[derive(Debug, Clone)]
-pub struct CheckpointGauge {
-    dirty: Arc<DirtyLog>,
-    space: Arc<SpaceGauge>,
-    log_bytes: u64,
-}
-
-impl CheckpointGauge {
-    /// Bytes of log that the next checkpoint would cover.
-    #[must_use]
-    pub fn dirty_log_bytes(&self) -> u64 {
-        self.dirty.bytes()
-    }
-
-    /// Whether a checkpoint is due, because of the size of the log, the number of changed chunks,
-    /// long trims, or many new snapshots. Each changed chunk takes a few hundred bytes of memory.
-    #[must_use]
-    pub fn should_run(&self) -> bool {
-        self.dirty_log_bytes() >= self.log_bytes
-            || self.space.pending() >= self.log_bytes / 512
-            || self.dirty.is_due()
-            || self.is_awaited()
-    }
-
-    /// Whether a replica has requested a checkpoint since the last one began.
-    #[must_use]
-    pub fn is_awaited(&self) -> bool {
-        self.dirty.is_awaited()
-    }
 }
 
 /// Runs the checkpoints of a node, for all its shards at once. A dedicated thread owns it.
