@@ -42,7 +42,8 @@ pub struct NodeCapacity {
     pub volumes: u64,
     /// The earlier data that only snapshots need.
     pub snapshots: u64,
-    /// The deleted volumes that are kept, or whose space is being freed.
+    /// The deleted volumes that are kept. Also volumes, snapshots and moved replicas whose space is
+    /// being freed.
     pub deleted: u64,
     /// The files of the log.
     pub log: u64,

@@ -4755,7 +4755,7 @@ pub struct NodeSpace {
     pub volumes: u64,
     #[prost(uint64, tag = "2")]
     pub snapshots: u64,
-    /// The deleted volumes that are kept or being freed, without their snapshots.
+    /// The kept deleted volumes without their snapshots, and all data that is being freed.
     #[prost(uint64, tag = "3")]
     pub deleted: u64,
     #[prost(uint64, tag = "4")]

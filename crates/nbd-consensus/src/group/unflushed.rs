@@ -68,10 +68,11 @@ impl Group {
             return;
         }
         let (raft, voters) = (&self.raw.raft, self.members.current().voters());
-        // A new leader knows nothing about its followers yet.
+        // A new leader knows nothing about its followers yet. So both may delay for one election
+        // timeout, and then one of them must take everything.
         let is_new = self.ticks - self.leader_since < u64::from(self.config.election_ticks);
         let keeps_up = |voter: ReplicaId| {
-            // A follower that delays entries leaves this state, so two never rely on each other.
+            // A follower that delays entries leaves this state, so no other relies on it.
             let is_current = raft.prs().get(voter.get()).is_some_and(|progress| {
                 progress.state == ProgressState::Replicate
                     && progress.matched + VOTER_LAG_MAX >= raft.raft_log.committed
