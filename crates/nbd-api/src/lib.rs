@@ -6,6 +6,7 @@
 //! - [`volume`], [`snapshot`], [`session`], [`shard`], [`node`], [`cluster`]: resources and
 //!   requests.
 //! - [`settings`]: the settings of a volume, as one value.
+//! - [`warning`]: the kinds of problems that health reports.
 //! - [`balancer`]: load balancers.
 //! - [`clone`]: the parents of volumes, and rollback.
 //! - [`snapshot_group`]: snapshots of several volumes at one instant.
@@ -68,6 +69,7 @@ pub mod time;
 pub mod tls;
 pub mod upgrade;
 pub mod volume;
+pub mod warning;
 
 pub use balancer::{Balancer, BalancerState, ClusterAddresses};
 pub use capacity::{Capacity, NodeCapacity};
@@ -89,7 +91,7 @@ pub use operation::{
 };
 pub use page::Page;
 pub use placement::{ClusterSettings, Placement, Plan, PlanObstacle, PlannedAction, UpdateCluster};
-pub use problem::{FieldProblem, Problem, ProblemType};
+pub use problem::{FieldProblem, Problem, ProblemReason, ProblemType};
 pub use session::{Attachment, IoCounts, LostSession, Session};
 pub use settings::VolumeSettings;
 pub use shard::{
@@ -105,6 +107,7 @@ pub use volume::{
     CreateVolume, DeletedVolume, Fenced, Labels, ListedVolume, RenameVolume, ResizeVolume,
     TraceVolume, Traced, UndeleteVolume, UpdateVolume, Volume, VolumeDetails, Writer, Writers,
 };
+pub use warning::WarningKind;
 
 /// The path prefix of all resources in this API version.
 pub const PREFIX: &str = "/api/v1";

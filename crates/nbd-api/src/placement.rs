@@ -124,7 +124,7 @@ pub struct PlannedAction {
 }
 
 /// Something that keeps the planner from an action.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanObstacle {
     /// One word for programs. Later versions can add kinds.
     pub kind: String,
@@ -134,4 +134,16 @@ pub struct PlanObstacle {
     pub message: String,
     /// False if waiting is enough.
     pub needs_operator: bool,
+    /// The node that a replica of the shard cannot leave.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Why the replica should leave that node, in the word of an action.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The part of `message` that says why the shard cannot change, and the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// How long the planner still waits for a silent node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seconds_left: Option<u64>,
 }

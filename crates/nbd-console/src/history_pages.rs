@@ -5,7 +5,7 @@
 use askama::Template;
 use nbd_api::{
     Capacity, DeletedVolume, Event, Events, HealthWarning, History, HistoryRange, Node,
-    NodeCapacity, NodeDiagnostics, Page, TlsSettings,
+    NodeCapacity, NodeDiagnostics, Page, TlsSettings, WarningKind,
 };
 
 use crate::chart::{self, Chart, Timeline};
@@ -247,7 +247,10 @@ impl NodePage {
 
     /// The other ends of the node's broken links.
     fn broken_links(&self) -> Vec<&str> {
-        let broken = self.warnings.iter().filter(|warning| warning.kind == "link_down");
+        let broken = self
+            .warnings
+            .iter()
+            .filter(|warning| warning.kind.parse() == Ok(WarningKind::LinkDown));
         let ends = broken.flat_map(|warning| warning.node.iter().chain(&warning.peer));
         let others = ends.filter(|end| **end != self.node.node).map(String::as_str);
         std::collections::BTreeSet::from_iter(others).into_iter().collect()

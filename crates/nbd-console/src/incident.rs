@@ -5,19 +5,26 @@
 use std::collections::BTreeMap;
 
 use nbd_api::Event;
+use nbd_model::EventKind;
 
 /// The kinds about the life of one node.
-const OF_NODE: [&str; 5] = ["node_down", "node_up", "node_stopped", "node_started", "node_removed"];
+const OF_NODE: [EventKind; 5] = [
+    EventKind::NodeDown,
+    EventKind::NodeUp,
+    EventKind::NodeStopped,
+    EventKind::NodeStarted,
+    EventKind::NodeRemoved,
+];
 
 /// The kinds that join the latest incident of any node.
-const REACTIONS: [&str; 7] = [
-    "leader_missing",
-    "leader_changed",
-    "planner_acted",
-    "resync_started",
-    "resync_ended",
-    "replica_added",
-    "replica_removed",
+const REACTIONS: [EventKind; 7] = [
+    EventKind::LeaderMissing,
+    EventKind::LeaderChanged,
+    EventKind::PlannerActed,
+    EventKind::ResyncStarted,
+    EventKind::ResyncEnded,
+    EventKind::ReplicaAdded,
+    EventKind::ReplicaRemoved,
 ];
 
 /// A longer pause ends an incident. By default, a repair starts 10 minutes after the failure.
@@ -38,16 +45,20 @@ impl<'a> EventRow<'a> {
     fn takes(&self, event: &Event) -> bool {
         let last = self.later.last().unwrap_or(&self.first);
         let is_recent = event.time.duration_since(last.time).as_secs() <= PAUSE_SECONDS_MAX;
-        let is_down = self.first.kind == "node_down"
-            && !self.later.iter().any(|it| OF_NODE.contains(&it.kind.as_str()));
-        let fits = match event.kind.as_str() {
-            "node_up" | "node_started" | "node_removed" => true,
-            "warning_began" => is_down,
-            "leader_missing" => event.kind == self.first.kind,
-            kind => REACTIONS.contains(&kind),
+        let is_down = self.first.kind.parse() == Ok(EventKind::NodeDown)
+            && !self.later.iter().any(|it| is_among(it, &OF_NODE));
+        let fits = match event.kind.parse() {
+            Ok(EventKind::NodeUp | EventKind::NodeStarted | EventKind::NodeRemoved) => true,
+            Ok(EventKind::WarningBegan) => is_down,
+            Ok(EventKind::LeaderMissing) => event.kind == self.first.kind,
+            _ => is_among(event, &REACTIONS),
         };
         is_recent && fits
     }
+}
+
+fn is_among(event: &Event, kinds: &[EventKind]) -> bool {
+    event.kind.parse().is_ok_and(|kind| kinds.contains(&kind))
 }
 
 /// The newest `limit` rows. Both the events and the rows are ordered newest first.
@@ -56,16 +67,17 @@ pub(crate) fn fold(events: &[Event], limit: usize) -> Vec<EventRow<'_>> {
     // The positions of the latest incident, and of the latest one of each node.
     let (mut latest, mut of_node) = (None::<usize>, BTreeMap::<Option<&str>, usize>::new());
     for event in events.iter().rev() {
-        let (kind, node) = (event.kind.as_str(), event.node.as_deref());
-        let incident = if REACTIONS.contains(&kind) { latest } else { of_node.get(&node).copied() };
+        let node = event.node.as_deref();
+        let incident =
+            if is_among(event, &REACTIONS) { latest } else { of_node.get(&node).copied() };
         if let Some(at) = incident.filter(|at| rows[*at].takes(event)) {
             rows[at].later.push(event);
             continue;
         }
-        if OF_NODE.contains(&kind) {
+        if is_among(event, &OF_NODE) {
             of_node.insert(node, rows.len());
         }
-        if OF_NODE.contains(&kind) || REACTIONS.contains(&kind) {
+        if is_among(event, &OF_NODE) || is_among(event, &REACTIONS) {
             latest = Some(rows.len());
         }
         rows.push(EventRow::single(event));

@@ -1,6 +1,7 @@
 //! Says how many copies a shard has, and what the planner does about the missing ones.
 
 use nbd_api::{Member, MemberRole, Node, NodeState, Placement, Plan, PlanObstacle, Shard};
+use nbd_model::MoveReason;
 
 use crate::format::{Number as _, shards};
 
@@ -30,23 +31,23 @@ impl Copies {
 pub(crate) fn outlook(plan: &Plan, lacking: &[&Shard], nodes: &[Node]) -> Option<String> {
     let has_lost = |shard: &&&Shard| shard.members.iter().any(|member| !member.alive);
     let (mut with_loss, placement) = (lacking.iter().filter(has_lost), plan.settings.placement);
-    let text = if plan.actions.iter().any(|it| it.running && it.reason == "repair") {
-        "A repair is running.".to_owned()
-    } else if with_loss.clone().next().is_none() {
-        return None;
-    } else if placement != Placement::Auto {
-        format!("No repair starts by itself, because placement is {}.", placement.as_str())
-    } else if !with_loss.all(|shard| has_spare_node(shard, nodes)) {
-        "A repair needs one more machine.".to_owned()
-    } else {
-        let seconds = plan.obstacles.iter().filter_map(seconds_left).min()?;
-        format!("Repair starts in {}.", seconds.seconds())
-    };
+    let text =
+        if plan.actions.iter().any(|it| it.running && it.reason == MoveReason::Repair.as_str()) {
+            "A repair is running.".to_owned()
+        } else if with_loss.clone().next().is_none() {
+            return None;
+        } else if placement != Placement::Auto {
+            format!("No repair starts by itself, because placement is {}.", placement.as_str())
+        } else if !with_loss.all(|shard| has_spare_node(shard, nodes)) {
+            "A repair needs one more machine.".to_owned()
+        } else {
+            let seconds = plan.obstacles.iter().filter_map(|it| it.seconds_left).min()?;
+            format!("Repair starts in {}.", seconds.seconds())
+        };
     Some(text)
 }
 
-/// Merges the obstacles that differ only in their shard. A message of an unknown form stays as it
-/// is.
+/// Merges the obstacles that differ only in their shard. One without a cause keeps its message.
 pub(crate) fn obstacles(plan: &Plan) -> Vec<Obstacle> {
     let mut groups: Vec<(&PlanObstacle, Vec<u32>)> = Vec::new();
     for obstacle in &plan.obstacles {
@@ -79,30 +80,25 @@ fn has_spare_node(shard: &Shard, nodes: &[Node]) -> bool {
     })
 }
 
-/// How long the planner still waits for a silent node. Only the message has this time. It cannot be
-/// computed, because a new planner begins the wait again.
-fn seconds_left(obstacle: &PlanObstacle) -> Option<u64> {
-    let (_, time) = obstacle.message.rsplit_once("wait ")?;
-    time.strip_suffix(" s").filter(|_| obstacle.kind == "may_return")?.parse().ok()
-}
-
-/// What follows "shard N cannot", without the seconds, which differ a little between shards.
-fn comparable(obstacle: &PlanObstacle) -> Option<&str> {
-    let rest = obstacle.message.strip_prefix(&format!("shard {} cannot ", obstacle.shard?))?;
-    let without_time = seconds_left(obstacle).and_then(|_| rest.rsplit_once(", or wait "));
-    Some(without_time.map_or(rest, |(start, _)| start))
+/// All but the shard and the seconds, which differ a little between shards.
+fn comparable(obstacle: &PlanObstacle) -> Option<[Option<&String>; 3]> {
+    let PlanObstacle { node, reason, cause, seconds_left, .. } = obstacle;
+    let cause = Some(cause.as_ref()?).filter(|_| seconds_left.is_none());
+    Some([node.as_ref(), reason.as_ref(), cause])
 }
 
 fn reworded(obstacle: &PlanObstacle, subject: &str) -> Option<String> {
-    let rest = comparable(obstacle)?;
-    let repair = rest.strip_prefix("leave node ").and_then(|it| it.split_once(" (repair), "));
-    Some(match (repair, seconds_left(obstacle)) {
-        (Some((node, _)), Some(left)) => {
+    let cause = obstacle.cause.as_ref()?;
+    let (Some(node), Some(reason)) = (&obstacle.node, &obstacle.reason) else {
+        return Some(format!("{subject} cannot change, because {cause}"));
+    };
+    Some(match (reason == MoveReason::Repair.as_str(), obstacle.seconds_left) {
+        (true, Some(left)) => {
             format!("the repair of {subject} waits {} for {node} to return", left.seconds())
         }
-        (Some((node, cause)), None) => {
-            format!("the copies of {subject} on {node} cannot be replaced, {cause}")
+        (true, None) => {
+            format!("the copies of {subject} on {node} cannot be replaced, because {cause}")
         }
-        (None, _) => format!("{subject} cannot {rest}"),
+        (false, _) => format!("{subject} cannot leave node {node} ({reason}), because {cause}"),
     })
 }

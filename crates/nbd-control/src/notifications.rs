@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nbd_api::receiver::{Delivery, Receiver};
-use nbd_api::{HealthWarning, Timestamp};
+use nbd_api::{HealthWarning, Timestamp, WarningKind};
 use nbd_model::cluster_map::RecordKind;
 use nbd_notify::{Journal, Problem};
 use parking_lot::Mutex;
@@ -86,15 +86,11 @@ pub(crate) async fn keep(api: Arc<Api>) {
 pub(crate) fn warnings(api: &Api) -> Vec<HealthWarning> {
     let describe = |Receiver { name, last_delivery, .. }: Receiver| {
         let error = last_delivery?.error?;
-        Some(HealthWarning {
-            kind: "receiver_failing".to_owned(),
-            node: None,
-            peer: Some(name.clone()),
-            message: format!("notifications to the receiver {name} fail: {error}"),
-            advice: format!(
-                "repair it and run `nbdctl notify test {name}`, or run `nbdctl notify rm {name}`"
-            ),
-        })
+        let message = format!("notifications to the receiver {name} fail: {error}");
+        let advice = format!(
+            "repair it and run `nbdctl notify test {name}`, or run `nbdctl notify rm {name}`"
+        );
+        Some(HealthWarning::new(WarningKind::ReceiverFailing, message, advice).of_peer(&name))
     };
     receivers::list(api).items.into_iter().filter_map(describe).collect()
 }

@@ -11,6 +11,7 @@ mod runner;
 use nbd_api::Timestamp;
 use nbd_api::operation::{Operation, OperationKind, OperationState};
 use nbd_copy::human;
+use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 
 use self::record::{Outcome, Restore, Restores};
@@ -40,7 +41,9 @@ pub(crate) async fn cancel(api: &Scope, id: &str) -> Result<(), ErrorResponse> {
         Ok(record.end(id, Outcome::Cancelled, Timestamp::now()).then_some(restore.volume))
     };
     if let Some(volume) = api.change_stored(cancel).await? {
-        api.record(Event::new("restore_cancelled", format!("cancelled {id}")).of_volume(&volume));
+        api.record(
+            Event::of(EventKind::RestoreCancelled, format!("cancelled {id}")).of_volume(&volume),
+        );
     }
     Ok(())
 }

@@ -18,6 +18,7 @@
 //! - [`cluster_map`]: the nodes and shards of a cluster that grows; [`moves`]: why replicas move.
 //! - [`lineage`]: the splits of a shard, and what it owns; [`id_ranges`]: sets of ids.
 //! - [`redirect`]: the names of clones that live outside the shard of their name.
+//! - [`kinds`]: the kinds of events and obstacles.
 //! - [`timeline`]: shows whether two replicas have the same history.
 //! - [`level`]: which formats a shard may use; [`limits`]: the sizes and limits of the format.
 //! - [`checksum`], [`input`], [`tail`]: helpers for encoding and decoding.
@@ -36,6 +37,7 @@ mod golden;
 pub mod id_ranges;
 pub mod ids;
 pub mod input;
+pub mod kinds;
 pub mod labels;
 pub mod level;
 pub mod limits;
@@ -90,6 +92,7 @@ pub use ids::{
     ChunkIndex, ClusterName, EntryId, Epoch, InvalidName, LogIndex, NodeName, Owner, ReplicaId,
     SessionId, ShardId, Term, VolumeId, Zone,
 };
+pub use kinds::{EventKind, ObstacleKind};
 pub use level::{FormatLevel, UnsupportedLevel};
 pub use lineage::{HashRange, Lineage, ShardOrigin, Split};
 pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration};

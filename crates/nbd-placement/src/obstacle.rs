@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use nbd_model::cluster_map::{FILL_PERCENT_MAX, NODE_REPLICAS_MAX};
-use nbd_model::{MoveReason, NodeName, ShardId, Zone};
+use nbd_model::{MoveReason, NodeName, ObstacleKind, ShardId, Zone};
+
+const NO_MAJORITY: &str = "no leader with a majority reports: start its nodes, or see `nbdctl \
+    recover --help` if they are lost";
 
 /// The text of each says what the planner cannot do, why, and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -15,10 +18,7 @@ pub enum Obstacle {
          check the network, start these nodes, or give lost ones up with `nbdctl node remove`"
     )]
     ManySilent { silent: usize, nodes: usize },
-    #[error(
-        "shard {shard} cannot change, because no leader with a majority reports: start its nodes, \
-         or see `nbdctl recover --help` if they are lost"
-    )]
+    #[error("shard {shard} cannot change, because {NO_MAJORITY}")]
     NoMajority { shard: ShardId },
     #[error("shard {shard} is new, and has not reported yet: wait a few seconds")]
     NewShard { shard: ShardId },
@@ -84,25 +84,29 @@ impl Obstacle {
     /// One word for programs.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
+        self.code().into_str()
+    }
+
+    const fn code(&self) -> ObstacleKind {
         match self {
-            Self::Starting => "starting",
-            Self::ManySilent { .. } => "many_silent",
-            Self::NoMajority { .. } => "no_majority",
-            Self::NewShard { .. } => "new_shard",
-            Self::Stalled { .. } => "stalled",
-            Self::OrdersFail { .. } => "orders_fail",
+            Self::Starting => ObstacleKind::Starting,
+            Self::ManySilent { .. } => ObstacleKind::ManySilent,
+            Self::NoMajority { .. } => ObstacleKind::NoMajority,
+            Self::NewShard { .. } => ObstacleKind::NewShard,
+            Self::Stalled { .. } => ObstacleKind::Stalled,
+            Self::OrdersFail { .. } => ObstacleKind::OrdersFail,
             Self::Blocked { by, .. } | Self::FewVoters { by, .. } => match by {
-                Blocker::NoZone { .. } => "no_zone",
-                Blocker::Unavailable { .. } => "target_unavailable",
-                Blocker::ReplicaLimit { .. } => "replica_limit",
-                Blocker::NoSpace { .. } => "no_space",
-                Blocker::Resting { .. } => "target_rests",
-                Blocker::KeptReplica { .. } => "kept_replica",
-                Blocker::OldReplica { .. } => "old_replica",
-                Blocker::NodeBusy { .. } | Blocker::ShardBusy => "busy",
-                Blocker::Degraded { .. } => "degraded",
-                Blocker::MayReturn { .. } => "may_return",
-                Blocker::Disputed { .. } => "disputed",
+                Blocker::NoZone { .. } => ObstacleKind::NoZone,
+                Blocker::Unavailable { .. } => ObstacleKind::TargetUnavailable,
+                Blocker::ReplicaLimit { .. } => ObstacleKind::ReplicaLimit,
+                Blocker::NoSpace { .. } => ObstacleKind::NoSpace,
+                Blocker::Resting { .. } => ObstacleKind::TargetRests,
+                Blocker::KeptReplica { .. } => ObstacleKind::KeptReplica,
+                Blocker::OldReplica { .. } => ObstacleKind::OldReplica,
+                Blocker::NodeBusy { .. } | Blocker::ShardBusy => ObstacleKind::Busy,
+                Blocker::Degraded { .. } => ObstacleKind::Degraded,
+                Blocker::MayReturn { .. } => ObstacleKind::MayReturn,
+                Blocker::Disputed { .. } => ObstacleKind::Disputed,
             },
         }
     }
@@ -116,6 +120,16 @@ impl Obstacle {
             | Self::Stalled { shard, .. }
             | Self::Blocked { shard, .. }
             | Self::FewVoters { shard, .. } => Some(*shard),
+        }
+    }
+
+    /// Why the shard cannot change, and the remedy. The text does not name the shard.
+    #[must_use]
+    pub fn cause(&self) -> Option<String> {
+        match self {
+            Self::NoMajority { .. } => Some(NO_MAJORITY.to_owned()),
+            Self::Blocked { by, .. } => Some(by.to_string()),
+            _ => None,
         }
     }
 

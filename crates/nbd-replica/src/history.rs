@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use nbd_model::{NodeName, ShardId};
+use nbd_model::{EventKind, NodeName, ShardId};
 use nbd_rpc::v1;
 use nbd_rpc::v1::history_record::Content;
 use parking_lot::Mutex;
@@ -97,7 +97,7 @@ impl History {
             state.lock().last_repair = Some(now);
             let message =
                 format!("{node} has restored damaged data of shard {shard}: check its disk");
-            let event = v1::Event::new("data_repaired", message).warning();
+            let event = v1::Event::of(EventKind::DataRepaired, message).warning();
             self.record(event.of_node(node.as_str()).of_shard(shard));
         }
     }

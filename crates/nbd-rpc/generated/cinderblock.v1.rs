@@ -4890,6 +4890,12 @@ pub enum Conflict {
     UpgradeRequired = 24,
     /// The name leads to a clone in another shard. The detail's volume has only its id and name.
     Redirected = 30,
+    /// The node was removed from the shard, and may not join it by itself.
+    Barred = 40,
+    /// The map does not take the node: because of its name, its address, or the number of nodes.
+    NotAdmitted = 41,
+    /// A process runs an earlier release, or has data that such a release may need.
+    EarlierRelease = 42,
 }
 impl Conflict {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4911,6 +4917,9 @@ impl Conflict {
             Self::HasClones => "CONFLICT_HAS_CLONES",
             Self::UpgradeRequired => "CONFLICT_UPGRADE_REQUIRED",
             Self::Redirected => "CONFLICT_REDIRECTED",
+            Self::Barred => "CONFLICT_BARRED",
+            Self::NotAdmitted => "CONFLICT_NOT_ADMITTED",
+            Self::EarlierRelease => "CONFLICT_EARLIER_RELEASE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4929,6 +4938,9 @@ impl Conflict {
             "CONFLICT_HAS_CLONES" => Some(Self::HasClones),
             "CONFLICT_UPGRADE_REQUIRED" => Some(Self::UpgradeRequired),
             "CONFLICT_REDIRECTED" => Some(Self::Redirected),
+            "CONFLICT_BARRED" => Some(Self::Barred),
+            "CONFLICT_NOT_ADMITTED" => Some(Self::NotAdmitted),
+            "CONFLICT_EARLIER_RELEASE" => Some(Self::EarlierRelease),
             _ => None,
         }
     }
@@ -7834,6 +7846,17 @@ pub struct PlanObstacle {
     /// False if waiting is enough, such as for the end of another copy.
     #[prost(bool, tag = "4")]
     pub needs_operator: bool,
+    /// The node that a replica cannot leave, and one word for why it should, such as "repair".
+    #[prost(string, optional, tag = "5")]
+    pub node: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "6")]
+    pub reason: ::core::option::Option<::prost::alloc::string::String>,
+    /// Why the shard cannot change, and the remedy. Earlier releases have it only in the message.
+    #[prost(string, optional, tag = "7")]
+    pub cause: ::core::option::Option<::prost::alloc::string::String>,
+    /// How long the planner still waits for a silent node.
+    #[prost(uint64, optional, tag = "8")]
+    pub seconds_left: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeRequest {

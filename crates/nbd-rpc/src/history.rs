@@ -2,6 +2,8 @@
 
 use std::cmp::Reverse;
 
+use nbd_model::EventKind;
+
 use crate::latency::{BUCKETS, Histogram};
 use crate::v1;
 
@@ -18,88 +20,7 @@ pub const TEXT_BYTES_MAX: usize = 512;
 pub const LISTED_EVENTS_MAX: u32 = 1001;
 
 /// All kinds of events, so that a mistyped filter can be refused.
-pub const EVENT_KINDS: &[&str] = &[
-    "addition_started",
-    "backup_damaged",
-    "backup_done",
-    "backup_failed",
-    "backup_finished",
-    "ca_rotation",
-    "certificate_revoked",
-    "client_joined",
-    "cluster_changed",
-    "cluster_upgraded",
-    "data_repaired",
-    "fill_ended",
-    "fill_started",
-    "flatten_started",
-    "invitation_created",
-    "invitation_removed",
-    "job_added",
-    "job_changed",
-    "job_removed",
-    "job_requested",
-    "leader_changed",
-    "leader_missing",
-    "machine_joined",
-    "node_changed",
-    "node_cordoned",
-    "node_down",
-    "node_leaving",
-    "node_removed",
-    "node_started",
-    "node_stopped",
-    "node_uncordoned",
-    "node_up",
-    "notifications_paused",
-    "notifications_resumed",
-    "operation_cancelled",
-    "planner_acted",
-    "quota_changed",
-    "receiver_added",
-    "receiver_removed",
-    "removal_ordered",
-    "replacement_started",
-    "replica_added",
-    "replica_removed",
-    "repository_added",
-    "repository_changed",
-    "repository_removed",
-    "restart_ordered",
-    "restore_cancelled",
-    "restore_failed",
-    "restore_finished",
-    "restore_started",
-    "resync_ended",
-    "resync_started",
-    "schedule_failed",
-    "session_ended",
-    "shard_given_up",
-    "shard_split",
-    "snapshot_changed",
-    "snapshot_created",
-    "snapshot_deleted",
-    "snapshot_group_created",
-    "snapshot_group_deleted",
-    "split_ordered",
-    "token_created",
-    "token_removed",
-    "transfer_started",
-    "volume_changed",
-    "volume_created",
-    "volume_deleted",
-    "volume_fenced",
-    "volume_flattened",
-    "volume_name_lost",
-    "volume_purged",
-    "volume_renamed",
-    "volume_resized",
-    "volume_rolled_back",
-    "volume_taken_over",
-    "volume_undeleted",
-    "warning_began",
-    "warning_ended",
-];
+pub const EVENT_KINDS: &[&str] = EventKind::NAMES;
 
 /// The part of a text that an event stores. Filters compare only this part.
 #[must_use]
@@ -110,8 +31,13 @@ pub fn stored_text(text: &str) -> &str {
 impl v1::Event {
     /// An event without a time, which its recorder sets.
     #[must_use]
+    pub fn of(kind: EventKind, message: impl Into<String>) -> Self {
+        Self::new(kind.into(), message)
+    }
+
+    /// Like [`Self::of`], for the string of a kind.
+    #[must_use]
     pub fn new(kind: &str, message: impl Into<String>) -> Self {
-        debug_assert!(EVENT_KINDS.contains(&kind), "add {kind} to EVENT_KINDS");
         Self { kind: kind.to_owned(), message: message.into(), ..Self::default() }
     }
 

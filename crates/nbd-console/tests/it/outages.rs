@@ -24,11 +24,11 @@ fn outage() -> StartPage {
     page.nodes[0].state = nbd_api::NodeState::Down;
     page.nodes[0].down_since = "2026-01-31T11:58:00Z".parse().ok();
     let waiting = |number: u32| {
-        let message = format!(
-            "shard {number} cannot leave node a (repair), because the node may still return: \
-             start it, remove it, or wait 48{number} s"
-        );
-        json!({"kind": "may_return", "shard": number, "message": message, "needs_operator": false})
+        json!({
+            "kind": "may_return", "shard": number, "message": "any words", "needs_operator": false,
+            "node": "a", "reason": "repair", "cause": number.to_string(),
+            "seconds_left": 480 + number,
+        })
     };
     let mut plan = plan("x");
     plan["obstacles"] = json!([waiting(0), waiting(1)]);
@@ -68,7 +68,7 @@ fn the_plan_names_an_obstacle_once_for_all_shards() {
         balancers: Vec::new(),
         plan: outage().plan,
     };
-    check(&page, &["The repair of shards 0 and 1 waits 8 min for a to return."], &["cannot leave"]);
+    check(&page, &["The repair of shards 0 and 1 waits 8 min for a to return."], &["any words"]);
 }
 
 #[test]

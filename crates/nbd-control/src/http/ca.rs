@@ -8,6 +8,7 @@ use axum::{Extension, Json};
 use nbd_api::access::{AdoptCa, Certificates, ControlProcess, Revoked, RotateCa, Rotation};
 use nbd_api::enrolment::CaKeys;
 use nbd_api::{BalancerState, ProblemType};
+use nbd_model::EventKind;
 use nbd_model::cluster_map::is_loopback;
 use nbd_rpc::v1::Event;
 use nbd_service::HostPort;
@@ -70,7 +71,7 @@ pub(super) async fn revoke(
     });
     let (revoked, is_new) = changed.await?;
     if is_new {
-        api.record(Event::new("certificate_revoked", message));
+        api.record(Event::of(EventKind::CertificateRevoked, message));
     }
     api.confirm(revoked).await.map(Json)
 }
@@ -112,8 +113,8 @@ pub(super) async fn adopt(
     let certificates = record.certificates();
     run_blocking(move || ca.store_copy(&record)).await?;
     if is_new {
-        api.record(Event::new(
-            "cluster_changed",
+        api.record(Event::of(
+            EventKind::ClusterChanged,
             "moved the CA's record into the cluster".to_owned(),
         ));
     }

@@ -5,8 +5,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_access::Permission;
 use nbd_api::{Operation, PREFIX, ProblemType, RollbackVolume, RolledBack};
-use nbd_model::ShardId;
 use nbd_model::limits::{SNAPSHOT_NAME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
+use nbd_model::{EventKind, ShardId};
 use nbd_rpc::v1::{self, Event};
 
 use super::input::{Body, Fields, Params, Segments};
@@ -150,7 +150,9 @@ pub(super) async fn rollback(
     let reply = api.cluster.rollback_volume(shard, deadline.left(), request).await;
     let reply = reply.map_err(|error| ErrorResponse::from(error).with_force_in_body())?;
     if !key.is_retry(reply.repeated) {
-        api.record(Event::new("volume_rolled_back", message).of_volume(&name).of_shard(shard));
+        api.record(
+            Event::of(EventKind::VolumeRolledBack, message).of_volume(&name).of_shard(shard),
+        );
     }
     Ok(Json(RolledBack {
         volume: volume_view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
@@ -184,7 +186,7 @@ pub(super) async fn flatten(
         None => flatten::of_volume(shard, &name, None),
     };
     api.record(
-        Event::new("flatten_started", "began to flatten the volume")
+        Event::of(EventKind::FlattenStarted, "began to flatten the volume")
             .of_volume(&name)
             .of_shard(shard),
     );

@@ -7,6 +7,7 @@ use axum::{Extension, Json};
 use nbd_api::enrolment::{Enrol, Enrolled, NewMachine, PublicCa, Secret};
 use nbd_api::{ProblemType, Timestamp};
 use nbd_ca::AccessRecord;
+use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 use nbd_service::http::Encrypted;
 
@@ -81,9 +82,10 @@ pub(super) async fn enrol(
         grant.sealing_key = api.sealer.secret();
         grant.nodes =
             api.cluster.config().nodes().iter().map(|it| it.addresses.grpc.to_string()).collect();
-        Event::new("machine_joined", format!("machine {name} got its certificates")).of_node(name)
+        Event::of(EventKind::MachineJoined, format!("machine {name} got its certificates"))
+            .of_node(name)
     } else {
-        Event::new("client_joined", format!("client {name} got its certificate"))
+        Event::of(EventKind::ClientJoined, format!("client {name} got its certificate"))
     };
     if is_new {
         api.record_as(String::new(), event);

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use nbd_api::{Event, Events, Node, NodeState, Timestamp};
+use nbd_model::EventKind;
 use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
@@ -105,6 +106,7 @@ pub(super) async fn add_down_times(api: &Api, nodes: &mut [Node]) {
     let events = api.cluster.events_without(query, &Vec::from_iter(silent)).await.items;
     for node in nodes.iter_mut().filter(|node| node.state == NodeState::Down) {
         let last = events.iter().find(|event| event.node == node.node);
-        node.down_since = last.filter(|event| event.kind == "node_down").map(time_of);
+        node.down_since =
+            last.filter(|event| event.kind.parse() == Ok(EventKind::NodeDown)).map(time_of);
     }
 }

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::http::HeaderMap;
 use nbd_api::{BeginFill, EndFill, FillKind, Volume};
 use nbd_model::limits::{DESCRIPTION_BYTES_MAX, FILL_SOURCE_BYTES_MAX, SNAPSHOT_NAME_BYTES_MAX};
-use nbd_model::{ShardId, WriterId};
+use nbd_model::{EventKind, ShardId, WriterId};
 use nbd_rpc::v1::{self, Event};
 
 use super::input::{Body, Fields, Params, Segments};
@@ -78,7 +78,7 @@ pub(super) async fn begin(
     };
     if let Some(kind) = noted {
         let message = format!("began the {} into the volume", kind.as_str());
-        api.record(Event::new("fill_started", message).of_volume(&name).of_shard(shard));
+        api.record(Event::of(EventKind::FillStarted, message).of_volume(&name).of_shard(shard));
     }
     Ok(Json(volume_view(shard, volume.ok_or_else(|| incomplete(shard))?)))
 }
@@ -137,7 +137,7 @@ async fn create(
     let (shard, reply) = redirects::create_at_home(api, name, deadline, create).await?;
     if !reply.repeated {
         let message = format!("created the volume with {:#}", nbd_service::ByteSize::new(size));
-        api.record(Event::new("volume_created", message).of_volume(name).of_shard(shard));
+        api.record(Event::of(EventKind::VolumeCreated, message).of_volume(name).of_shard(shard));
     }
     Ok((shard, reply.volume))
 }
@@ -172,6 +172,6 @@ pub(super) async fn end(
         (true, 0) => "opened the volume to clients by force, with the content that it had",
         _ => "rolled the volume back, and opened it to clients",
     };
-    api.record(Event::new("fill_ended", message).of_volume(&name).of_shard(shard));
+    api.record(Event::of(EventKind::FillEnded, message).of_volume(&name).of_shard(shard));
     Ok(Json(volume_view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)))
 }

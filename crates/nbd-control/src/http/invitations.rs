@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use nbd_api::Page;
 use nbd_api::enrolment::{CreateInvitation, Invitation, InvitationKind, NewInvitation};
 use nbd_ca::JoinToken;
-use nbd_model::ClusterId;
+use nbd_model::{ClusterId, EventKind};
 use nbd_rpc::v1::Event;
 
 use super::input::{Body, Fields, Params, Segments};
@@ -41,7 +41,10 @@ pub(super) async fn create(
         .as_ref()
         .map_or_else(|| "machines".to_owned(), |name| format!("{} {name}", wish.kind.as_str()));
     let new = api.change_access(move |record, _| Ok(record.invite(&wish, token.clone())?)).await?;
-    api.record(Event::new("invitation_created", format!("invited {who} (invitation {})", new.id)));
+    api.record(Event::of(
+        EventKind::InvitationCreated,
+        format!("invited {who} (invitation {})", new.id),
+    ));
     Ok((StatusCode::CREATED, Json(new)))
 }
 
@@ -108,6 +111,6 @@ pub(super) async fn delete(
             "no invitation has this ID: see `nbdctl invite list`",
         ));
     }
-    api.record(Event::new("invitation_removed", message));
+    api.record(Event::of(EventKind::InvitationRemoved, message));
     Ok(StatusCode::NO_CONTENT)
 }

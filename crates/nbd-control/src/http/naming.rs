@@ -9,7 +9,7 @@ use nbd_api::time::from_millis;
 use nbd_api::volume::NAME_USERS;
 use nbd_api::{DELETED_LABEL, DeletedVolume, Page, RenameVolume, UndeleteVolume, Volume};
 use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
-use nbd_model::{ShardId, VolumeId};
+use nbd_model::{EventKind, ShardId, VolumeId};
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 
@@ -108,12 +108,12 @@ pub(super) async fn delete_found(
     let deleted = redirects::delete(api, &name, deadline, deletion).await;
     deleted.map_err(|error| api.deletion_error(error))?;
     let event = match kept_until {
-        _ if purge => Event::new("volume_purged", "freed the deleted volume for good"),
-        Some(time) => Event::new(
-            "volume_deleted",
+        _ if purge => Event::of(EventKind::VolumePurged, "freed the deleted volume for good"),
+        Some(time) => Event::of(
+            EventKind::VolumeDeleted,
             format!("deleted the volume, which is kept until {time:.0}"),
         ),
-        None => Event::new("volume_deleted", "deleted the volume"),
+        None => Event::of(EventKind::VolumeDeleted, "deleted the volume"),
     };
     api.record(event.of_volume(&volume.name).of_shard(shard));
     Ok(())
@@ -159,7 +159,9 @@ pub(super) async fn rename(
     if new != old {
         for (name, how, other) in [(&old, "to", &new), (&new, "from", &old)] {
             let message = format!("renamed the volume {how} {}", name_beside(name, other));
-            api.record(Event::new("volume_renamed", message).of_volume(name).of_shard(shard));
+            api.record(
+                Event::of(EventKind::VolumeRenamed, message).of_volume(name).of_shard(shard),
+            );
         }
     }
     Ok(Json(renamed))
@@ -318,7 +320,7 @@ pub(super) async fn undelete(
         true => "undeleted the volume".to_owned(),
         false => format!("undeleted the volume, which had {}", name_beside(name, &volume.name)),
     };
-    api.record(Event::new("volume_undeleted", message).of_volume(name).of_shard(shard));
+    api.record(Event::of(EventKind::VolumeUndeleted, message).of_volume(name).of_shard(shard));
     Ok(Json(undeleted))
 }
 
@@ -341,7 +343,7 @@ pub(super) async fn purge(
     let (shard, volume) = deleted(&api, &id, deadline).await?;
     if volume.kept_until_ms == 0 {
         claims::purge(&api, (shard, volume.id), deadline).await?;
-        let event = Event::new("volume_purged", "ended the time of the deleted claim");
+        let event = Event::of(EventKind::VolumePurged, "ended the time of the deleted claim");
         api.record(event.of_volume(&volume.name).of_shard(shard));
         return Ok(StatusCode::NO_CONTENT);
     }

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use nbd_api::{Node, NodeDiagnostics, NodeState, Operation, PREFIX, Page, StopCheck, WriteStage};
-use nbd_model::{NodeName, ShardId};
+use nbd_model::{EventKind, NodeName, ShardId};
 use nbd_rpc::v1::{self, Event};
 
 use super::input::{Params, Segments};
@@ -174,7 +174,9 @@ pub(super) async fn clear_cordon(api: &Scope, node: &str) -> Result<(), ErrorRes
         return Err(unknown(node));
     }
     record_cordon(api, &[], node, false).await?;
-    api.record(Event::new("node_uncordoned", format!("uncordoned node {node}")).of_node(node));
+    api.record(
+        Event::of(EventKind::NodeUncordoned, format!("uncordoned node {node}")).of_node(node),
+    );
     Ok(())
 }
 
@@ -235,7 +237,7 @@ pub(super) async fn cordon(
 ) -> Result<Json<Node>, ErrorResponse> {
     params.none()?;
     set_cordon(&api, &node).await?;
-    api.record(Event::new("node_cordoned", format!("cordoned node {node}")).of_node(&node));
+    api.record(Event::of(EventKind::NodeCordoned, format!("cordoned node {node}")).of_node(&node));
     get(State(Arc::clone(&api)), Segments(node), params).await
 }
 
@@ -299,7 +301,9 @@ pub(super) async fn drain(
     params.none()?;
     set_cordon(&api, &node).await?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
-    api.record(Event::new("node_cordoned", format!("began to drain node {node}")).of_node(&node));
+    api.record(
+        Event::of(EventKind::NodeCordoned, format!("began to drain node {node}")).of_node(&node),
+    );
     let id = OperationId::Drain { node: node.clone() };
     let operation = overview.operation(&id)?.ok_or_else(|| unknown(&node))?;
     let location = format!("{PREFIX}/operations/{}", percent_encode(&operation.id));

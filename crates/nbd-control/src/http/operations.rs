@@ -9,6 +9,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use nbd_api::{
     Operation, OperationEvent, OperationEventKind, OperationKind, OperationState, Page, ProblemType,
 };
+use nbd_model::EventKind;
 use nbd_service::tasks;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -98,7 +99,7 @@ pub(super) async fn cancel(
         _ => undo(&api, &fetch_operation(&api, &text).await?.0).await?,
     }
     let message = format!("cancelled operation {}", operation.id);
-    api.record(nbd_rpc::v1::Event::new("operation_cancelled", message));
+    api.record(nbd_rpc::v1::Event::of(EventKind::OperationCancelled, message));
     Ok(Json(find_operation(&api, &text).await?))
 }
 

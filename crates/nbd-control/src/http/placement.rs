@@ -11,7 +11,7 @@ use nbd_api::{
     ClusterSettings, Node, Operation, PREFIX, Placement, Plan, UpdateCluster, UpdateNode,
 };
 use nbd_model::cluster_map::REPLICAS_MAX;
-use nbd_model::{ClusterMap, NodeName, Zone};
+use nbd_model::{ClusterMap, EventKind, NodeName, ObstacleKind, Zone};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::{ByteSize, HumanDuration};
 use tokio::time::{sleep, timeout};
@@ -107,7 +107,7 @@ pub(super) async fn update_cluster(
     ];
     let changes = Vec::from_iter(changes.into_iter().flatten());
     if !changes.is_empty() {
-        api.record(Event::new("cluster_changed", format!("set {}", changes.join(", "))));
+        api.record(Event::of(EventKind::ClusterChanged, format!("set {}", changes.join(", "))));
     }
     Ok(Json(settings(&map)))
 }
@@ -167,7 +167,7 @@ pub(super) async fn update_node(
     let deadline = api.deadline();
     let changed = api.cluster.set_node(MAP_SHARD, deadline.left(), request).await?;
     api.cluster.await_map(changed.version, deadline.left()).await?;
-    api.record(Event::new("node_changed", message).of_node(&node));
+    api.record(Event::of(EventKind::NodeChanged, message).of_node(&node));
     nodes::get(State(Arc::clone(&api)), Segments(node), params).await
 }
 
@@ -194,7 +194,8 @@ pub(super) async fn remove_node(
     }
     set_leaving(&api, &node, true).await?;
     api.record(
-        Event::new("node_leaving", format!("began to remove node {node}")).of_node(node.as_str()),
+        Event::of(EventKind::NodeLeaving, format!("began to remove node {node}"))
+            .of_node(node.as_str()),
     );
     let id = OperationId::Remove { node }.to_string();
     let (_, operation) = fetch_operation(&api, &id).await?;
@@ -203,7 +204,8 @@ pub(super) async fn remove_node(
 
 /// Each change of the leader of shard 0 starts a new planner, as after the previous removal.
 async fn wait_for_planner(api: &Api) {
-    let is_starting = |plan: Plan| plan.obstacles.iter().any(|it| it.kind == "starting");
+    let is_starting =
+        |plan: Plan| plan.obstacles.iter().any(|it| it.kind.parse() == Ok(ObstacleKind::Starting));
     while fetch_plan(&api.cluster, api.list_deadline()).await.is_ok_and(is_starting) {
         sleep(PLANNER_POLL).await;
     }

@@ -4,6 +4,7 @@ use axum::Json;
 use nbd_access::Project;
 use nbd_api::Page;
 use nbd_api::project::{ProjectUse, UpdateProject};
+use nbd_model::EventKind;
 use nbd_rpc::v1::{self, Event};
 use nbd_service::ByteSize;
 
@@ -71,7 +72,7 @@ pub(super) async fn update(
     ];
     let changes = Vec::from_iter(changes.into_iter().flatten()).join(", ");
     if !changes.is_empty() {
-        api.record(Event::new("quota_changed", format!("project {name}: set {changes}")));
+        api.record(Event::of(EventKind::QuotaChanged, format!("project {name}: set {changes}")));
     }
     api.cluster.await_map(version, deadline.left()).await?;
     // Each leader enforces the quota of its own map.

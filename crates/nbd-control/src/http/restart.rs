@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use nbd_api::restart::{RestartMachine, RestartOrdered, RestartStatus, RunningProcess};
+use nbd_model::EventKind;
 use nbd_rpc::v1::{self, Event};
 
 use super::input::{Body, Params};
@@ -58,7 +59,7 @@ pub(super) async fn order(
     let order = checked_order(&survey(&api).await, &request).map_err(ErrorResponse::conflict)?;
     let changed = api.cluster.order_restart(MAP_SHARD, api.deadline().left(), order).await?;
     let message = format!("ordered machine {} to restart", request.machine);
-    api.record(Event::new("restart_ordered", message).of_node(&request.machine));
+    api.record(Event::of(EventKind::RestartOrdered, message).of_node(&request.machine));
     Ok(Json(RestartOrdered { map_version: changed.version }))
 }
 

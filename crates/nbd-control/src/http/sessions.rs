@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use nbd_access::Principal;
 use nbd_api::time::from_millis;
 use nbd_api::{Attachment, Fenced, LostSession, Page, Session, Timestamp, Writer, Writers};
-use nbd_model::{ShardId, WriterId};
+use nbd_model::{EventKind, ShardId, WriterId};
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -171,7 +171,9 @@ async fn end_own(api: Scope, route: Route, id: u128) -> Result<(), CallError> {
     let request = v1::EndSessionRequest { target: None, session, keeps_right: false };
     let export = api.cluster.end_session(route, deadline.left(), request).await?.name;
     let volume = export.rsplit_once('@').map_or(&*export, |(volume, _)| volume);
-    api.record(Event::new("session_ended", format!("ended session {id:032x}")).of_volume(volume));
+    api.record(
+        Event::of(EventKind::SessionEnded, format!("ended session {id:032x}")).of_volume(volume),
+    );
     Ok(())
 }
 
@@ -260,7 +262,7 @@ pub(super) async fn fence(
     let request = v1::FenceVolumeRequest { target: None, volume };
     let reply = api.cluster.fence_volume(shard, deadline.left(), request).await?;
     if reply.fenced {
-        let event = Event::new("volume_fenced", "fenced the volume's single writer");
+        let event = Event::of(EventKind::VolumeFenced, "fenced the volume's single writer");
         api.record(event.of_volume(&name).of_shard(shard));
     }
     let writer_id = Some(reply.writer_id).filter(|id| !id.is_empty());
@@ -321,7 +323,7 @@ pub(super) async fn fence_writer(
     let request = v1::FenceWriterRequest { target: None, volume, writer_id: id.clone() };
     let fenced = api.cluster.fence_writer(shard, deadline.left(), request).await?.fenced;
     if fenced {
-        let event = Event::new("volume_fenced", format!("fenced writer {id}"));
+        let event = Event::of(EventKind::VolumeFenced, format!("fenced writer {id}"));
         api.record(event.of_volume(&name).of_shard(shard));
     }
     Ok(Json(Fenced { fenced, writer_id: fenced.then_some(id) }))

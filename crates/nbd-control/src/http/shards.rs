@@ -10,7 +10,7 @@ use axum::response::Response;
 use nbd_api::{
     AddMember, GiveUpShard, Operation, PREFIX, Page, ReplaceMember, Shard, TransferLeadership,
 };
-use nbd_model::{ClusterMap, NodeName, ShardId};
+use nbd_model::{ClusterMap, EventKind, NodeName, ShardId};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::HostPort;
 use nbd_service::cluster::GRPC_PORT;
@@ -133,7 +133,7 @@ pub(super) async fn transfer(
     };
     let to = crate::overview::member(&status, replica).map_or("", node_of);
     let message = format!("asked {to} to lead shard {shard}");
-    api.record(Event::new("transfer_started", message).of_node(to).of_shard(shard));
+    api.record(Event::of(EventKind::TransferStarted, message).of_node(to).of_shard(shard));
     let mut sent = None::<Instant>;
     // The call only starts the transfer. Wait until the target leads.
     while !deadline.left().is_zero() {
@@ -182,7 +182,7 @@ pub(super) async fn split(
         created.and_then(nbd_rpc::origin_from_wire).ok_or_else(|| incomplete(MAP_SHARD))?;
     api.cluster.learn_split(origin);
     let new = origin.shard;
-    api.record(Event::new("split_ordered", format!("split shard {shard}")).of_shard(shard));
+    api.record(Event::of(EventKind::SplitOrdered, format!("split shard {shard}")).of_shard(shard));
     let done = format!("shard {shard} was split into shard {new}, so do not repeat the request");
     let Json(view) = view(&api, new, deadline).await.map_err(|error| error.after(&done))?;
     Ok(with_location(StatusCode::CREATED, format!("{PREFIX}/shards/{new}"), view))
@@ -223,7 +223,9 @@ pub(super) async fn give_up(
         match api.cluster.give_up(node, shard, deadline.left(), request.clone()).await {
             Ok(()) => {
                 let message = format!("gave up the volumes of shard {shard}");
-                api.record(Event::new("shard_given_up", message).of_node(node.0).of_shard(shard));
+                api.record(
+                    Event::of(EventKind::ShardGivenUp, message).of_node(node.0).of_shard(shard),
+                );
                 let done = format!("shard {shard} begins empty on {}", node.0);
                 return await_leader(&api, shard, deadline)
                     .await
@@ -372,7 +374,9 @@ pub(super) async fn add_member(
     let request = v1::AddReplicaRequest { to: None, node: node.to_string(), grpc };
     let reply = api.cluster.add_replica(shard, deadline.left(), request).await?;
     let message = format!("began to add a replica of shard {shard} on {node}");
-    api.record(Event::new("addition_started", message).of_node(node.as_str()).of_shard(shard));
+    api.record(
+        Event::of(EventKind::AdditionStarted, message).of_node(node.as_str()).of_shard(shard),
+    );
     accepted(&api, OperationId::Add { shard, replica: reply.replica }, deadline).await
 }
 
@@ -415,7 +419,7 @@ pub(super) async fn remove_member(
     let replica = known_member(&api, shard, &replica, deadline).await?;
     remove(&api.cluster, shard, replica, None, deadline.left()).await?;
     let message = format!("removed replica {replica} from shard {shard}");
-    api.record(Event::new("removal_ordered", message).of_shard(shard));
+    api.record(Event::of(EventKind::RemovalOrdered, message).of_shard(shard));
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -472,6 +476,8 @@ pub(super) async fn replace_member(
         v1::ReplaceReplicaRequest { to: None, replica: old, node: node.to_string(), grpc };
     let reply = api.cluster.replace_replica(shard, deadline.left(), request).await?;
     let message = format!("began to replace replica {old} of shard {shard} by one on {node}");
-    api.record(Event::new("replacement_started", message).of_node(node.as_str()).of_shard(shard));
+    api.record(
+        Event::of(EventKind::ReplacementStarted, message).of_node(node.as_str()).of_shard(shard),
+    );
     accepted(&api, OperationId::Replace { shard, old, new: reply.replica }, deadline).await
 }

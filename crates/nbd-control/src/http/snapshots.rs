@@ -6,8 +6,8 @@ use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_api::{CopyKind, CreateSnapshot, PREFIX, Page, Snapshot, UpdateSnapshot};
-use nbd_model::is_snapshot_name;
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
+use nbd_model::{EventKind, is_snapshot_name};
 use nbd_rpc::v1::{self, Event};
 
 use super::input::{Body, OptionalBody, Params, Segments};
@@ -226,7 +226,9 @@ pub(super) async fn update(
     if CopyKind::of_base(&snapshot.labels) != Some(CopyKind::Mirror) {
         let message = format!("changed the labels of snapshot {}", snapshot.name);
         api.record(
-            Event::new("snapshot_changed", message).of_volume(&snapshot.volume).of_shard(shard),
+            Event::of(EventKind::SnapshotChanged, message)
+                .of_volume(&snapshot.volume)
+                .of_shard(shard),
         );
     }
     Ok(Json(snapshot))
@@ -261,7 +263,9 @@ pub(super) async fn delete(
                 let message =
                     format!("deleted snapshot {}", if name.is_empty() { id } else { name });
                 api.record(
-                    Event::new("snapshot_deleted", message).of_volume(&volume_name).of_shard(shard),
+                    Event::of(EventKind::SnapshotDeleted, message)
+                        .of_volume(&volume_name)
+                        .of_shard(shard),
                 );
             }
             Ok(StatusCode::NO_CONTENT)

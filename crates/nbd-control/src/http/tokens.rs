@@ -4,6 +4,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use nbd_api::Page;
 use nbd_api::access::{CreateToken, ListedToken, NewToken, Revoked, TokenRole};
+use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 
 use super::input::{Body, Params, Segments};
@@ -36,7 +37,7 @@ pub(super) async fn create(
         Ok(record.add_token(&name, role, project.clone(), &token)?)
     })
     .await?;
-    api.record(Event::new("token_created", message));
+    api.record(Event::of(EventKind::TokenCreated, message));
     api.await_peers().await;
     Ok((StatusCode::CREATED, Json(new)))
 }
@@ -76,7 +77,7 @@ pub(super) async fn delete(
         return Err(ErrorResponse::not_found("no token has this name: see `nbdctl token list`"));
     }
     if was_valid {
-        api.record(Event::new("token_removed", message));
+        api.record(Event::of(EventKind::TokenRemoved, message));
     }
     api.confirm(Vec::new()).await.map(Json)
 }

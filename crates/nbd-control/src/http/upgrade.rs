@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use nbd_api::{Upgrade, UpgradeBlocker};
-use nbd_model::{FormatLevel, ShardId};
+use nbd_model::{EventKind, FormatLevel, ShardId};
 use nbd_rpc::v1;
 
 use super::input::Params;
@@ -69,8 +69,8 @@ pub(super) async fn raise(api: Scope, params: Params) -> Result<Json<Upgrade>, E
         });
         replies.await.into_iter().try_for_each(|reply| reply.map(drop))?;
         upgrade.level = level;
-        api.record(v1::Event::new(
-            "cluster_upgraded",
+        api.record(v1::Event::of(
+            EventKind::ClusterUpgraded,
             format!("raised the format level to {level}"),
         ));
         if level > FormatLevel::GROWTH.get() {

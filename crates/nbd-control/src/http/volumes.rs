@@ -12,7 +12,7 @@ use nbd_api::{
     Volume, VolumeDetails,
 };
 use nbd_model::limits::DESCRIPTION_BYTES_MAX;
-use nbd_model::{LimitsChange, ShardId};
+use nbd_model::{EventKind, LimitsChange, ShardId};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::ByteSize;
 
@@ -129,7 +129,9 @@ pub(super) async fn create(
     };
     let mut volume = reply.volume.ok_or_else(|| incomplete(shard))?;
     if !key.is_retry(reply.repeated) {
-        api.record(Event::new("volume_created", message).of_volume(&volume.name).of_shard(shard));
+        api.record(
+            Event::of(EventKind::VolumeCreated, message).of_volume(&volume.name).of_shard(shard),
+        );
     }
     // A late retry must not replace limits or a schedule that somebody has set since.
     if !limits.is_empty() && (volume.iops_limit, volume.bandwidth_limit) == (0, 0) {
@@ -297,7 +299,7 @@ fn change_event(before: &v1::Volume, after: &v1::Volume) -> Option<Event> {
         if let Some(Some(time)) = changed.get(kind.time_label()).filter(|_| changed.len() == 1) {
             // A mirror has a round every few seconds, which would displace all other events.
             let message = format!("backed up the volume as of {time}");
-            let event = Event::new("backup_finished", message).of_volume(&after.name);
+            let event = Event::of(EventKind::BackupFinished, message).of_volume(&after.name);
             return (kind == CopyKind::Backup).then_some(event);
         }
     }
@@ -315,7 +317,7 @@ fn change_event(before: &v1::Volume, after: &v1::Volume) -> Option<Event> {
     let others = others.into_iter().filter_map(|(differs, text)| differs.then_some(text));
     let parts = Vec::from_iter(others.chain(changed.into_iter().map(label)));
     (!parts.is_empty())
-        .then(|| Event::new("volume_changed", parts.join(", ")).of_volume(&after.name))
+        .then(|| Event::of(EventKind::VolumeChanged, parts.join(", ")).of_volume(&after.name))
 }
 
 /// Describes the new limits of a volume, in which 0 means no limit.
@@ -434,7 +436,7 @@ pub(super) async fn resize(
         (Some(_), false) => Some(format!("finished the shrink to {to:#}")),
     };
     if let Some(message) = message.filter(|_| size != now.size) {
-        api.record(Event::new("volume_resized", message).of_volume(&name).of_shard(shard));
+        api.record(Event::of(EventKind::VolumeResized, message).of_volume(&name).of_shard(shard));
     }
     Ok(Json(volume_view(shard, volume)))
 }

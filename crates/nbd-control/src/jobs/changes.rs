@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use nbd_api::job::{Job, JobSettings};
 use nbd_api::{FillKind, Operation, Volume};
+use nbd_model::EventKind;
 use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
 use nbd_rpc::v1::Event;
 
@@ -40,9 +41,9 @@ pub(crate) async fn add(
     let (before, job) = added.await?;
     let what = format!("the job {name} for the repository {repository}");
     match before {
-        None => api.record(Event::new("job_added", format!("added {what}"))),
+        None => api.record(Event::of(EventKind::JobAdded, format!("added {what}"))),
         Some(before) if before == *settings => {}
-        Some(_) => api.record(Event::new("job_changed", format!("changed {what}"))),
+        Some(_) => api.record(Event::of(EventKind::JobChanged, format!("changed {what}"))),
     }
     Ok(views::view(api, job, count))
 }
@@ -54,7 +55,7 @@ pub(crate) async fn remove(api: &Scope, name: &str) -> Result<(), ErrorResponse>
         Ok(())
     })
     .await?;
-    api.record(Event::new("job_removed", format!("removed the job {name}")));
+    api.record(Event::of(EventKind::JobRemoved, format!("removed the job {name}")));
     Ok(())
 }
 
@@ -65,7 +66,7 @@ pub(crate) async fn request(api: &Scope, name: &str) -> Result<Operation, ErrorR
         Ok((job.request(), job.clone()))
     });
     let (number, job) = requested.await?;
-    api.record(Event::new("job_requested", format!("asked for a run of the job {name}")));
+    api.record(Event::of(EventKind::JobRequested, format!("asked for a run of the job {name}")));
     Ok(views::operation(api, &job, number, RunState::Requested))
 }
 

@@ -1,7 +1,7 @@
 //! The warnings about jobs. They come from the record and the time, so they need no runner.
 
 use jiff::{SignedDuration, Timestamp};
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 
 use super::record::{Jobs, StoredJob};
 use super::views::summary;
@@ -16,17 +16,16 @@ pub(crate) fn warnings(api: &Api) -> Vec<HealthWarning> {
 
 pub(super) fn of_job(job: &StoredJob, now: Timestamp) -> Vec<HealthWarning> {
     let (name, mut all) = (job.name(), Vec::new());
-    let mut warn = |kind: &str, message: String, advice: &str| {
-        let (kind, peer, advice) = (kind.to_owned(), Some(name.to_owned()), advice.to_owned());
-        all.push(HealthWarning { kind, node: None, peer, message, advice });
+    let mut warn = |kind, message: String, advice: &str| {
+        all.push(HealthWarning::new(kind, message, advice).of_peer(name));
     };
     if job.matches_nothing {
         let message = format!("the labels of job {name} match no volume, so it backs up nothing");
         let advice = "compare `nbdctl job list` with `nbdctl volume list`";
-        warn("job_matches_nothing", message, advice);
+        warn(WarningKind::JobMatchesNothing, message, advice);
     } else if let Some((_, run)) = job.last.as_ref().filter(|(_, run)| run.error.is_some()) {
         let advice = format!("remove the cause, and run `nbdctl job run {name} --wait`");
-        warn("job_failing", summary(name, run), &advice);
+        warn(WarningKind::JobFailing, summary(name, run), &advice);
     }
     if job.is_overdue(now) {
         let since = job.coverage.since();
@@ -38,13 +37,13 @@ pub(super) fn of_job(job: &StoredJob, now: Timestamp) -> Vec<HealthWarning> {
             format!("job {name} is overdue: it has not backed up {what} since {since:.0}");
         let advice = "`nbdctl job list` shows whether it runs or fails. A volume gets no backup \
                       while its import, copy or restore is unfinished";
-        warn("job_overdue", message, advice);
+        warn(WarningKind::JobOverdue, message, advice);
     }
     if let Some((found, volume)) = &job.damage
         && now.duration_since(*found).abs() < INCIDENT_SHOWN
     {
         let advice = "the data was stored again; `nbdctl repo check` shows the affected backups";
-        warn("backup_damaged", damage(job, volume), advice);
+        warn(WarningKind::BackupDamaged, damage(job, volume), advice);
     }
     if let Some((left, volume)) = &job.departure
         && now.duration_since(*left).abs() < INCIDENT_SHOWN
@@ -54,7 +53,7 @@ pub(super) fn of_job(job: &StoredJob, now: Timestamp) -> Vec<HealthWarning> {
         );
         let advice = "if it needs backups, set its label again. `nbdctl events` shows all changes \
                       of labels. This warning ends after a day";
-        warn("volume_left_job", message, advice);
+        warn(WarningKind::VolumeLeftJob, message, advice);
     }
     all
 }

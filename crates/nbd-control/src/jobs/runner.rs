@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use jiff::Timestamp;
+use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -243,12 +244,12 @@ pub(super) fn events(before: &StoredJob, after: &StoredJob) -> Vec<Event> {
     if let Some((_, run)) = after.last.as_ref().filter(|_| result(before) != result(after)) {
         let message = views::summary(after.name(), run);
         events.push(match run.error {
-            Some(_) => Event::new("backup_failed", message).warning(),
-            None => Event::new("backup_done", message),
+            Some(_) => Event::of(EventKind::BackupFailed, message).warning(),
+            None => Event::of(EventKind::BackupDone, message),
         });
     }
     if let Some((_, volume)) = after.damage.as_ref().filter(|_| damage(before) != damage(after)) {
-        events.push(Event::new("backup_damaged", health::damage(after, volume)).warning());
+        events.push(Event::of(EventKind::BackupDamaged, health::damage(after, volume)).warning());
     }
     events
 }

@@ -1,5 +1,6 @@
 //! Keeps the journal in shard 0, or in memory while that is impossible.
 
+use nbd_model::EventKind;
 use nbd_notify::{Journal, Problem};
 use nbd_rpc::v1::Event;
 use tracing::debug;
@@ -83,10 +84,10 @@ fn record_events(api: &Api, before: &Journal, after: &Journal) {
         api.record_as(String::new(), event.of_node(problem.id.node.as_deref().unwrap_or_default()));
     };
     for problem in before.open().filter(|it| lacks_warning(after, it)) {
-        record(problem, Event::new("warning_ended", format!("ended: {}", problem.message)));
+        record(problem, Event::of(EventKind::WarningEnded, format!("ended: {}", problem.message)));
     }
     for problem in after.open().filter(|it| lacks_warning(before, it)) {
-        record(problem, Event::new("warning_began", &problem.message).warning());
+        record(problem, Event::of(EventKind::WarningBegan, &problem.message).warning());
     }
 }
 

@@ -2,6 +2,7 @@
 
 use nbd_api::Timestamp;
 use nbd_api::receiver::{AddReceiver, Delivery, Receiver, Receivers};
+use nbd_model::EventKind;
 use nbd_model::cluster_map::RECORD_BYTES_MAX;
 use nbd_notify::{Destination, Journal, Message};
 use nbd_rpc::v1::Event;
@@ -47,7 +48,7 @@ pub(crate) async fn add(api: &Scope, mut settings: AddReceiver) -> Result<Receiv
         check_room(record).map(|()| true)
     });
     if is_new.await? {
-        api.record(Event::new("receiver_added", format!("added the receiver {name}")));
+        api.record(Event::of(EventKind::ReceiverAdded, format!("added the receiver {name}")));
     }
     Ok(new.public)
 }
@@ -86,7 +87,7 @@ pub(crate) async fn remove(api: &Scope, name: &str) -> Result<(), ErrorResponse>
         record.receivers.remove(name).map(drop).ok_or_else(unknown)
     })
     .await?;
-    api.record(Event::new("receiver_removed", format!("removed the receiver {name}")));
+    api.record(Event::of(EventKind::ReceiverRemoved, format!("removed the receiver {name}")));
     Ok(())
 }
 
@@ -106,9 +107,9 @@ pub(crate) async fn pause(api: &Scope, end: Option<Timestamp>) -> Result<Receive
     let was_paused = change.await?;
     if let Some(end) = end {
         let message = format!("paused notifications until {end:.0}");
-        api.record(Event::new("notifications_paused", message));
+        api.record(Event::of(EventKind::NotificationsPaused, message));
     } else if was_paused {
-        api.record(Event::new("notifications_resumed", "resumed notifications"));
+        api.record(Event::of(EventKind::NotificationsResumed, "resumed notifications"));
     }
     Ok(Receivers { paused_until: end, ..list(api) })
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use nbd_api::PlanObstacle;
-use nbd_model::{FormatLevel, ShardId, Term};
+use nbd_model::{FormatLevel, ObstacleKind, ShardId, Term};
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 
@@ -41,7 +41,9 @@ impl Overview {
             }
             recovery = recovery.max(Term(status.term).recovery());
         }
-        let is_missed = |it: &PlanObstacle| it.kind == "no_majority" && it.shard == Some(shard.0);
+        let is_missed = |it: &PlanObstacle| {
+            it.kind.parse() == Ok(ObstacleKind::NoMajority) && it.shard == Some(shard.0)
+        };
         if shard != MAP_SHARD && !self.plan.iter().flat_map(|plan| &plan.obstacles).any(is_missed) {
             return Err("the planner does not miss it yet: try again in 15 s".to_owned());
         }
@@ -88,7 +90,13 @@ mod tests {
         let reply = v1::GetShardReply { format_level: level.get(), ..<_>::default() };
         let silence = CallError::Unavailable { shard: LOST, reason: String::new() };
         let (kind, message) = ("no_majority".to_owned(), String::new());
-        let obstacle = PlanObstacle { kind, shard: Some(missed), message, needs_operator: true };
+        let obstacle = PlanObstacle {
+            kind,
+            shard: Some(missed),
+            message,
+            needs_operator: true,
+            ..PlanObstacle::default()
+        };
         let settings = ClusterSettings {
             placement: nbd_api::Placement::Auto,
             replace_after_seconds: 0,

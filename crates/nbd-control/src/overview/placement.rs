@@ -102,12 +102,6 @@ pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan
         v1::Placement::Auto => Placement::Auto,
         v1::Placement::Paused => Placement::Paused,
     };
-    let obstacle = |v1::PlanObstacle { kind, shard, message, needs_operator }| PlanObstacle {
-        kind,
-        shard,
-        message,
-        needs_operator,
-    };
     let (auto_create, default_size) = cluster.map().as_deref().and_then(volume_policy).unzip();
     Ok(Plan {
         map_version: plan.map_version,
@@ -122,6 +116,38 @@ pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan
         actions: plan.actions.into_iter().map(action).collect(),
         obstacles: plan.obstacles.into_iter().map(obstacle).collect(),
     })
+}
+
+fn obstacle(mut wire: v1::PlanObstacle) -> PlanObstacle {
+    if wire.cause.is_none() {
+        read_earlier_release(&mut wire);
+    }
+    let v1::PlanObstacle {
+        kind,
+        shard,
+        message,
+        needs_operator,
+        node,
+        reason,
+        cause,
+        seconds_left,
+    } = wire;
+    PlanObstacle { kind, shard, message, needs_operator, node, reason, cause, seconds_left }
+}
+
+/// Fills the fields that a planner of an earlier release has only in its message.
+fn read_earlier_release(wire: &mut v1::PlanObstacle) -> Option<()> {
+    let rest = wire.message.strip_prefix(&format!("shard {} cannot ", wire.shard?))?;
+    let (what, cause) = rest.split_once(", because ")?;
+    if what != "change" {
+        let (node, reason) =
+            what.strip_prefix("leave node ")?.strip_suffix(')')?.split_once(" (")?;
+        wire.node = Some(node.to_owned());
+        wire.reason = Some(reason.to_owned());
+    }
+    wire.cause = Some(cause.to_owned());
+    wire.seconds_left = cause.rsplit_once(", or wait ")?.1.strip_suffix(" s")?.parse().ok();
+    Some(())
 }
 
 fn action(action: v1::PlannedAction) -> PlannedAction {

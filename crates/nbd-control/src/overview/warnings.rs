@@ -21,7 +21,7 @@ mod schedules;
 mod versions;
 mod zones;
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_rpc::v1;
 
 use super::Overview;
@@ -72,9 +72,13 @@ impl Overview {
     }
 }
 
-fn warning(kind: &str, node: Option<&str>, message: String, advice: String) -> HealthWarning {
-    let (kind, node) = (kind.to_owned(), node.map(str::to_owned));
-    HealthWarning { kind, node, peer: None, message, advice }
+fn warning(
+    kind: WarningKind,
+    node: Option<&str>,
+    message: String,
+    advice: String,
+) -> HealthWarning {
+    HealthWarning { node: node.map(str::to_owned), ..HealthWarning::new(kind, message, advice) }
 }
 
 /// Formats a time in the largest unit that leaves a useful number.

@@ -9,6 +9,7 @@ use nbd_api::ProblemType;
 use nbd_api::repository::{AddRepository, Repository};
 use nbd_backup::store::{Location, PortableSettings};
 use nbd_backup::{Id, Key};
+use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 use tokio::time::{Instant, sleep};
 
@@ -79,9 +80,12 @@ pub(crate) async fn add(api: &Scope, request: AddRepository) -> Result<Repositor
     };
     let entry = api.change_stored(store).await?;
     if entry == new {
-        let verb = if known.is_some() { "changed" } else { "added" };
+        let (kind, verb) = match known {
+            Some(_) => (EventKind::RepositoryChanged, "changed"),
+            None => (EventKind::RepositoryAdded, "added"),
+        };
         let message = format!("{verb} the repository {name} at {}", entry.access.location);
-        api.record(Event::new(&format!("repository_{verb}"), message));
+        api.record(Event::of(kind, message));
     }
     while !Reach::of(api, &entry).pending.is_empty() && began.elapsed() < REPLY_TIME {
         sleep(POLL_INTERVAL).await;
@@ -104,7 +108,7 @@ pub(crate) async fn remove(api: &Scope, name: &str) -> Result<(), ErrorResponse>
         require_unused(api, name)
     };
     api.change_stored(remove).await?;
-    api.record(Event::new("repository_removed", format!("removed the repository {name}")));
+    api.record(Event::of(EventKind::RepositoryRemoved, format!("removed the repository {name}")));
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_service::tasks::TaskSet;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -74,7 +74,7 @@ impl Reach {
     fn warning(&self, name: &str, is_directory: bool) -> Option<HealthWarning> {
         let (kind, message, advice) = match (&self.reached[..], self.failed.first_key_value()) {
             ([], Some((peer, cause))) => (
-                "repository_unreachable",
+                WarningKind::RepositoryUnreachable,
                 format!(
                     "no control API can use the repository {name}, so it gets no backups; {peer} \
                      reports: {cause}"
@@ -82,7 +82,7 @@ impl Reach {
                 "remove the cause, or give it new credentials with `nbdctl repo add --replace`",
             ),
             ([only], failed) if is_directory || failed.is_some() => (
-                "repository_on_one_machine",
+                WarningKind::RepositoryOnOneMachine,
                 format!(
                     "only one control API, {only}, can use the repository {name}, so its backups \
                      stop if that machine is lost"
@@ -95,8 +95,7 @@ impl Reach {
             ),
             _ => return None,
         };
-        let (kind, peer, advice) = (kind.to_owned(), Some(name.to_owned()), advice.to_owned());
-        Some(HealthWarning { kind, node: None, peer, message, advice })
+        Some(HealthWarning::new(kind, message, advice).of_peer(name))
     }
 }
 

@@ -3,8 +3,8 @@
 use nbd_api::repository::RestoreVolume;
 use nbd_api::{FillKind, Operation, ProblemType, Timestamp};
 use nbd_copy::At;
-use nbd_model::ShardId;
 use nbd_model::quota::Amount;
+use nbd_model::{EventKind, ShardId};
 use nbd_rpc::v1::{Event, ListWritersRequest};
 
 use super::operation;
@@ -45,7 +45,7 @@ pub(crate) async fn start(
     let restore = api.change_stored(add).await?;
     if restore.id == new.id {
         let message = format!("began {} from {}", new.id, new.source());
-        api.record(Event::new("restore_started", message).of_volume(volume));
+        api.record(Event::of(EventKind::RestoreStarted, message).of_volume(volume));
     }
     Ok(operation(api, &restore))
 }

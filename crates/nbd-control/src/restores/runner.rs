@@ -19,6 +19,7 @@ use nbd_api_client::requests;
 use nbd_backup::Repository;
 use nbd_copy::restore::{Journal, Milestone, Target, run_one};
 use nbd_copy::{Failure, FailureKind, ManagedCluster};
+use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 use tokio::time::{sleep, timeout};
 
@@ -270,9 +271,13 @@ async fn finish(api: &Api, restore: &Restore, outcome: &Outcome) {
     // The volume's project reads the event, so only the operation and the log have the cause.
     let event = if let Outcome::Failed { cause, .. } = outcome {
         tracing::warn!(id, %cause, "a restore has failed");
-        Event::new("restore_failed", format!("{id} has failed; the operation says why")).warning()
+        Event::of(EventKind::RestoreFailed, format!("{id} has failed; the operation says why"))
+            .warning()
     } else {
-        Event::new("restore_finished", format!("restored the volume from {}", restore.source()))
+        Event::of(
+            EventKind::RestoreFinished,
+            format!("restored the volume from {}", restore.source()),
+        )
     };
     api.record_as(Principal::decode(&restore.caller).to_string(), event.of_volume(&restore.volume));
 }

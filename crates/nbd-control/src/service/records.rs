@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nbd_api::{HealthWarning, ProblemType};
+use nbd_api::{HealthWarning, ProblemType, WarningKind};
 use nbd_model::ClusterMap;
 use nbd_model::cluster_map::{RECORD_BYTES_MAX, RecordKind};
 use nbd_rpc::v1;
@@ -58,12 +58,9 @@ impl Records {
 
     /// An unreadable record looks empty, which must not pass for good news.
     pub(crate) fn warnings(&self) -> Vec<HealthWarning> {
-        let warning = |kind: &RecordKind| HealthWarning {
-            kind: "record_unreadable".to_owned(),
-            node: None,
-            peer: None,
-            message: format!("a control API cannot read the cluster's {}", kind.as_str()),
-            advice: "upgrade all control APIs".to_owned(),
+        let warning = |kind: &RecordKind| {
+            let message = format!("a control API cannot read the cluster's {}", kind.as_str());
+            HealthWarning::new(WarningKind::RecordUnreadable, message, "upgrade all control APIs")
         };
         self.parsed.lock().iter().filter(|(_, it)| it.1.is_none()).map(|it| warning(it.0)).collect()
     }

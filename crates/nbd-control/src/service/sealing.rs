@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use nbd_api::enrolment::Secret;
-use nbd_api::{HealthWarning, ProblemType};
+use nbd_api::{HealthWarning, ProblemType, WarningKind};
 use nbd_model::cluster_map::RecordKind;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize as _, Serialize};
@@ -157,14 +157,12 @@ fn key_ids(value: &Value) -> BTreeSet<String> {
 
 fn warning(name: &str, id: Option<&String>, needed: &BTreeSet<String>) -> Option<HealthWarning> {
     let which = if id.is_some() { "another" } else { "no" };
-    needed.iter().any(|needed| Some(needed) != id).then(|| HealthWarning {
-        kind: "sealing_key".to_owned(),
-        node: None,
-        peer: Some(name.to_owned()),
-        message: format!(
-            "the control API {name} has {which} sealing key, so it cannot use all repositories \
-             and receivers"
-        ),
-        advice: format!("{SHARE_ADVICE}; {LOSS_ADVICE}"),
+    needed.iter().any(|needed| Some(needed) != id).then(|| {
+        let message = format!(
+            "the control API {name} has {which} sealing key, so it cannot use all repositories and \
+             receivers"
+        );
+        let advice = format!("{SHARE_ADVICE}; {LOSS_ADVICE}");
+        HealthWarning::new(WarningKind::SealingKey, message, advice).of_peer(name)
     })
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_api::{CreateSnapshotGroup, Labels, Page, SnapshotGroup};
 use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
-use nbd_model::{ShardId, VolumeId};
+use nbd_model::{EventKind, ShardId, VolumeId};
 use nbd_rpc::v1::{self, Event};
 
 use super::idempotency::IdempotencyKey;
@@ -66,7 +66,7 @@ pub(crate) async fn take(
     });
     let group = view(api, found.collect()).ok_or_else(|| incomplete(shard))?;
     if !key.is_retry(reply.repeated) {
-        record(api, "snapshot_group_created", "took", &group);
+        record(api, EventKind::SnapshotGroupCreated, "took", &group);
     }
     Ok((group, reply.repeated))
 }
@@ -134,7 +134,7 @@ pub(crate) async fn delete(
     let deleted = count - errors.len();
     if deleted > 0 {
         let verb = if errors.is_empty() { "deleted" } else { "deleted a part of" };
-        record(api, "snapshot_group_deleted", verb, &group);
+        record(api, EventKind::SnapshotGroupDeleted, verb, &group);
     }
     errors.pop().map_or(Ok(()), |error| {
         Err(api.deletion_error(error).after(&format!("deleted {deleted} of {count} snapshots")))
@@ -317,10 +317,10 @@ fn view(api: &Scope, members: Members) -> Option<SnapshotGroup> {
 }
 
 /// The event belongs to one volume, so that its project can read it. It names no other volume.
-fn record(api: &Scope, kind: &str, verb: &str, group: &SnapshotGroup) {
+fn record(api: &Scope, kind: EventKind, verb: &str, group: &SnapshotGroup) {
     let SnapshotGroup { id, name, volume_count, snapshots, .. } = group;
     let volumes = nbd_copy::human::counted((*volume_count).into(), "volume");
-    let event = Event::new(kind, format!("{verb} group {id}: snapshot {name} of {volumes}"));
+    let event = Event::of(kind, format!("{verb} group {id}: snapshot {name} of {volumes}"));
     if let Some(first) = snapshots.first() {
         api.record(event.of_volume(&first.volume).of_shard(ShardId(first.shard)));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nbd_access::Permission;
 use nbd_api::{CopyKind, Snapshot, Timestamp};
-use nbd_model::{FormatLevel, ShardId, VolumeId, is_snapshot_name};
+use nbd_model::{EventKind, FormatLevel, ShardId, VolumeId, is_snapshot_name};
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 
@@ -66,7 +66,9 @@ pub(crate) async fn take(
     {
         let message = format!("took snapshot {}", snapshot.name);
         api.record(
-            Event::new("snapshot_created", message).of_volume(&snapshot.volume).of_shard(shard),
+            Event::of(EventKind::SnapshotCreated, message)
+                .of_volume(&snapshot.volume)
+                .of_shard(shard),
         );
     }
     Ok((snapshot, reply.repeated))

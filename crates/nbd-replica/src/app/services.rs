@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_log::io::Disk;
-use nbd_model::{Formation, ShardId};
+use nbd_model::{EventKind, Formation, ShardId};
 use nbd_replica_core::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use nbd_replica_core::disk::failure::Failure;
 use nbd_replica_core::disk::space::disk_id;
@@ -262,7 +262,7 @@ impl Services {
             identity.node,
             nbd_service::version::get()
         );
-        history.record(Event::new("node_started", message).of_node(identity.node.as_str()));
+        history.record(Event::of(EventKind::NodeStarted, message).of_node(identity.node.as_str()));
         let (addresses, channels) = (self.addresses(), self.admin_peers.channels());
         let (services, neighbours) =
             (self.clone(), Neighbours { history: self.history(), identity, addresses, channels });
@@ -617,7 +617,7 @@ impl Services {
     pub(super) async fn stop(self) {
         let node = &self.identity.node;
         self.history.record(
-            Event::new("node_stopped", format!("node {node} stops")).of_node(node.as_str()),
+            Event::of(EventKind::NodeStopped, format!("node {node} stops")).of_node(node.as_str()),
         );
         self.stop_tasks().await;
         self.transport.closed().await;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_model::NodeName;
+use nbd_model::{EventKind, NodeName};
 use nbd_replica_core::group::peers::Addresses;
 use nbd_rpc::v1::history_client::HistoryClient;
 use nbd_rpc::{Channels, is_refusal, v1, with_timeout};
@@ -150,14 +150,16 @@ impl Neighbours {
         let query =
             v1::ListEventsRequest { node: node.to_string(), kinds, limit: 1, ..Default::default() };
         let last = self.history.with_state(|state| state.records.events(&query).pop());
-        let (was_down, me) =
-            (last.as_ref().is_some_and(|it| it.kind == "node_down"), &self.identity.node);
+        let (was_down, me) = (
+            last.as_ref().is_some_and(|it| it.kind.parse() == Ok(EventKind::NodeDown)),
+            &self.identity.node,
+        );
         let event = if was_down && neighbour.answers {
-            v1::Event::new("node_up", format!("node {node} answers again"))
+            v1::Event::of(EventKind::NodeUp, format!("node {node} answers again"))
         } else if !was_down && !neighbour.answers && Instant::now() >= neighbour.down_at {
             let time_us = neighbour.heard_us.max(last.map_or(0, |last| last.time_us + 1));
             let message = format!("node {node} is down: {me} gets no answer from it");
-            v1::Event { time_us, ..v1::Event::new("node_down", message).warning() }
+            v1::Event { time_us, ..v1::Event::of(EventKind::NodeDown, message).warning() }
         } else {
             return;
         };

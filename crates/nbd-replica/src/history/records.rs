@@ -170,7 +170,10 @@ pub(super) mod tests {
     }
 
     pub(in crate::history) fn event(time_us: u64, volume: &str) -> Content {
-        Content::Event(v1::Event { time_us, ..v1::Event::new("node_up", "").of_volume(volume) })
+        Content::Event(v1::Event {
+            time_us,
+            ..v1::Event::of(nbd_model::EventKind::NodeUp, "").of_volume(volume)
+        })
     }
 
     fn samples(records: &Records, period_s: u32) -> Vec<v1::Sample> {

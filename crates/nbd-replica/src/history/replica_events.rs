@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_model::{NodeName, ReplicaId, ShardId, Term, VolumeId};
+use nbd_model::{EventKind, NodeName, ReplicaId, ShardId, Term, VolumeId};
 use nbd_replica_core::sessions::hosted::{HostedShard, ScheduleFailure};
 use nbd_rpc::v1::Event;
 use nbd_service::HumanDuration;
@@ -92,7 +92,7 @@ impl ReplicaEvents {
         let taken = std::mem::take(&mut *self.hosted.taken_over.lock());
         for name in taken.into_iter().filter_map(|id| self.hosted.group.reader().export_name(id)) {
             let message = "an incoming writer took over the volume";
-            self.record(Event::new("volume_taken_over", message).of_volume(&name));
+            self.record(Event::of(EventKind::VolumeTakenOver, message).of_volume(&name));
         }
     }
 
@@ -105,7 +105,8 @@ impl ReplicaEvents {
             let is_voter = self.leader.is_some() && self.hosted.group.status().voter;
             if is_voter && !is_reported && since.elapsed() >= LEADERLESS_AFTER {
                 let message = format!("shard {shard} has no leader that {me} can reach");
-                let event = Event::new("leader_missing", message).warning().of_node(me.as_str());
+                let event =
+                    Event::of(EventKind::LeaderMissing, message).warning().of_node(me.as_str());
                 let age_us = u64::try_from(since.elapsed().as_micros()).unwrap_or(0);
                 self.record(Event { time_us: now_us().saturating_sub(age_us), ..event });
                 self.leaderless = Some((since, true));
@@ -129,21 +130,22 @@ impl ReplicaEvents {
                 false => format!(", after {} without a leader", rounded(pause)),
             }));
         }
-        self.record(Event::new("leader_changed", message).of_node(me.as_str()));
+        self.record(Event::of(EventKind::LeaderChanged, message).of_node(me.as_str()));
     }
 
     fn follow_resync(&mut self) {
         let (shard, me) = (self.hosted.group.shard(), &self.node);
         let done = self.resync.borrow_and_update().map(|progress| progress.bytes_done);
         let event = match (self.resyncing, done) {
-            (None, Some(_)) => {
-                Some(Event::new("resync_started", format!("{me} begins to copy shard {shard}")))
-            }
+            (None, Some(_)) => Some(Event::of(
+                EventKind::ResyncStarted,
+                format!("{me} begins to copy shard {shard}"),
+            )),
             (Some((since, bytes)), None) => {
                 let (mib, time) = (bytes.div_ceil(1 << 20), rounded(since.elapsed()));
                 let amount = if mib > 0 { format!("about {mib}MiB in ") } else { String::new() };
                 let message = format!("{me} has ended its copy of shard {shard}: {amount}{time}");
-                Some(Event::new("resync_ended", message))
+                Some(Event::of(EventKind::ResyncEnded, message))
             }
             _ => None,
         };
@@ -179,23 +181,23 @@ impl ReplicaEvents {
             if *votes && before.members.get(id).is_none_or(|(_, voted)| !voted) {
                 let message =
                     format!("the new replica on {node} has all data of shard {shard}, and votes");
-                events.push(Event::new("replica_added", message).of_node(node.as_str()));
+                events.push(Event::of(EventKind::ReplicaAdded, message).of_node(node.as_str()));
             }
         }
         for (_, (node, _)) in before.members.iter().filter(|(id, _)| !now.members.contains_key(id))
         {
             let message = format!("a replica on {node} was removed from shard {shard}");
-            events.push(Event::new("replica_removed", message).of_node(node.as_str()));
+            events.push(Event::of(EventKind::ReplicaRemoved, message).of_node(node.as_str()));
         }
         for child in now.children.difference(&before.children) {
             let message =
                 format!("shard {shard} has given a part of its volumes to the new shard {child}");
-            events.push(Event::new("shard_split", message));
+            events.push(Event::of(EventKind::ShardSplit, message));
         }
         let ended = before.flattening.difference(&now.flattening);
         for name in ended.filter(|id| reader.parent_of(**id).is_none()).filter_map(name_of) {
             let message = "the volume is flattened, and needs no parent";
-            events.push(Event::new("volume_flattened", message).of_volume(&name));
+            events.push(Event::of(EventKind::VolumeFlattened, message).of_volume(&name));
         }
         for (failure, (first, count)) in &now.overdue {
             let Some(name) = name_of(first).filter(|_| !before.overdue.contains_key(failure))
@@ -208,7 +210,7 @@ impl ReplicaEvents {
                 String::new()
             };
             let message = format!("the volume's scheduled snapshot is overdue{others}: {failure}");
-            events.push(Event::new("schedule_failed", message).warning().of_volume(&name));
+            events.push(Event::of(EventKind::ScheduleFailed, message).warning().of_volume(&name));
         }
         events
     }

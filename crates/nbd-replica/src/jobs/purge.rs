@@ -5,7 +5,7 @@ use std::time::Duration;
 use nbd_front::{RunError, unix_time_ms};
 use nbd_model::command::GuardedDelete;
 use nbd_model::limits::CHUNK_BYTES;
-use nbd_model::{LogIndex, Outcome, VolumeInfo};
+use nbd_model::{EventKind, LogIndex, Outcome, VolumeInfo};
 use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::v1::Event;
 use nbd_store::{ShardReader, VolumeOrder};
@@ -100,7 +100,8 @@ async fn purge(
         let why = early.unwrap_or("its time has ended");
         info!(volume = volume.id.0, name = %volume.name, why, "freed a deleted volume");
         let message = format!("the deleted volume is gone for good, because {why}");
-        let event = Event { is_warning: early.is_some(), ..Event::new("volume_purged", message) };
+        let event =
+            Event { is_warning: early.is_some(), ..Event::of(EventKind::VolumePurged, message) };
         history.record(event.of_volume(&volume.name).of_shard(shard.group.shard()));
     }
     Ok(())

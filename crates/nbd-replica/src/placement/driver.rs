@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
-use nbd_model::{ClusterMap, MoveReason, NodeName, Placement, ReplicaId, ShardId};
+use nbd_model::{ClusterMap, EventKind, MoveReason, NodeName, Placement, ReplicaId, ShardId};
 use nbd_placement::{Action, Obstacle, SplitReason};
 use nbd_replica_core::metrics::float;
 use nbd_rpc::v1::admin_client::AdminClient;
@@ -242,11 +242,11 @@ fn event(action: &Action, reason: &str) -> v1::Event {
         Action::Transfer { .. } => (&to, format!("lets {to} lead shard {shard} instead of {from}")),
         Action::Forget { node } => {
             let message = format!("node {node} has no replica left, and is removed");
-            return v1::Event::new("node_removed", message).of_node(node.as_str());
+            return v1::Event::of(EventKind::NodeRemoved, message).of_node(node.as_str());
         }
     };
     let message = format!("the planner {what} (reason: {reason})");
-    v1::Event::new("planner_acted", message).of_node(node).of_shard(ShardId(shard))
+    v1::Event::of(EventKind::PlannerActed, message).of_node(node).of_shard(ShardId(shard))
 }
 
 fn forget(map: &mut ClusterMap, node: &NodeName) -> Result<(), Status> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nbd_model::{ClusterMap, LogIndex, MapNode, MoveReason, NodeName, Placement, ShardId, Term};
 use nbd_placement::{
-    Action, MemberReport, MoveReport, NodeReport, Obstacle, Plan, Planner, ReplicaReport,
+    Action, Blocker, MemberReport, MoveReport, NodeReport, Obstacle, Plan, Planner, ReplicaReport,
     RunningMove, RunningSplit, ShardReport, SplitReason,
 };
 use nbd_rpc::identity::{node_name, replica_id};
@@ -95,12 +95,6 @@ pub(super) fn plan(map: &ClusterMap, planner: &Planner, now: Duration, plan: &Pl
         bytes: split.bytes,
         is_running: true,
     };
-    let obstacle = |obstacle: &Obstacle| v1::PlanObstacle {
-        kind: obstacle.kind().to_owned(),
-        shard: obstacle.shard().map(|shard| shard.0),
-        message: obstacle.to_string(),
-        needs_operator: obstacle.needs_operator(),
-    };
     let placement = match map.placement {
         Placement::Manual => v1::Placement::Manual,
         Placement::Auto => v1::Placement::Auto,
@@ -161,4 +155,23 @@ pub(super) const fn action_name(action: &Action) -> &'static str {
 
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn obstacle(obstacle: &Obstacle) -> v1::PlanObstacle {
+    let mut wire = v1::PlanObstacle {
+        kind: obstacle.kind().to_owned(),
+        shard: obstacle.shard().map(|shard| shard.0),
+        message: obstacle.to_string(),
+        needs_operator: obstacle.needs_operator(),
+        cause: obstacle.cause(),
+        ..v1::PlanObstacle::default()
+    };
+    if let Obstacle::Blocked { from, reason, by, .. } = obstacle {
+        wire.node = Some(from.to_string());
+        wire.reason = Some(reason.as_str().to_owned());
+        if let Blocker::MayReturn { left } = by {
+            wire.seconds_left = Some(left.as_secs().max(1));
+        }
+    }
+    wire
 }

@@ -7,7 +7,7 @@ mod stop;
 use std::io::Write as _;
 
 use clap::Subcommand;
-use nbd_api::{MemberRole, Node, NodeState, UpdateNode};
+use nbd_api::{MemberRole, Node, NodeState, UpdateNode, WarningKind};
 
 use crate::api::{ApiFlags, ListScope, WaitFlags, requests};
 use crate::commands::operation;
@@ -148,7 +148,8 @@ fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Fai
     // The node may be the last one that a process knows at its start.
     let health = context.client.ask(&requests::health());
     let warnings = health.iter().flat_map(|health| &health.warnings);
-    for warning in warnings.filter(|warning| warning.kind == "stale_contacts") {
+    for warning in warnings.filter(|warning| warning.kind.parse() == Ok(WarningKind::StaleContacts))
+    {
         let text = format!("warning: {}: {}", warning.message, warning.advice);
         _ = writeln!(std::io::stderr(), "{}", human::visible(&text));
     }

@@ -8,6 +8,7 @@ use nbd_api::{
     AddMember, GiveUpShard, HealthStatus, Member, MemberRole, Plan, ReplaceMember, Shard,
     TransferLeadership,
 };
+use nbd_model::ObstacleKind;
 use nbd_service::HostPort;
 
 use crate::api::{ApiFlags, ListScope, requests};
@@ -250,7 +251,9 @@ fn check_leaderless(context: &CommandContext, shards: &[u32]) -> Result<(), Fail
 fn await_missed(context: &CommandContext, shard: u32) {
     const WAIT_MAX: Duration = Duration::from_secs(25);
     let is_missed = |plan: Plan| {
-        plan.obstacles.iter().any(|it| it.kind == "no_majority" && it.shard == Some(shard))
+        plan.obstacles
+            .iter()
+            .any(|it| it.kind.parse() == Ok(ObstacleKind::NoMajority) && it.shard == Some(shard))
     };
     let began = Instant::now();
     while began.elapsed() < WAIT_MAX && !context.client.ask(&requests::plan()).is_ok_and(is_missed)

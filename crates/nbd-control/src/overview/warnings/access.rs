@@ -1,8 +1,8 @@
 //! Control APIs that do not follow the access record, a full record, and an unfinished change of
 //! the CA.
 
-use nbd_api::HealthWarning;
 use nbd_api::access::{ControlProcess, RotationStep};
+use nbd_api::{HealthWarning, WarningKind};
 
 use super::{Overview, warning};
 
@@ -34,7 +34,7 @@ pub(super) fn not_stored(node: Option<&str>, who: &str, error: &str) -> HealthWa
     let message = format!("{who} cannot store the cluster's CAs and revocations: {error}");
     let advice = "free space on the disk of that file, or make its directory writable; until \
                   then, revocations hold in memory, and a change of the CA waits";
-    warning("revocations_not_stored", node, message, advice.to_owned())
+    warning(WarningKind::RevocationsNotStored, node, message, advice.to_owned())
 }
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
@@ -44,7 +44,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         let store_error = answer.as_ref().ok().and_then(|process| process.store_error.as_deref());
         let who = format!("the control API of {machine}");
         warnings.extend(store_error.map(|error| not_stored(Some(machine), &who, error)));
-        let mut warn = |kind: &str, problem: &str, advice: &str| {
+        let mut warn = |kind: WarningKind, problem: &str, advice: &str| {
             let message = format!("{who} {problem}");
             warnings.push(warning(kind, Some(machine), message, advice.to_owned()));
         };
@@ -53,12 +53,12 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
                 let is_old = process.revocation_number.max(1) < access.revocation_number;
                 if is_old && store_error.is_none() {
                     let problem = "has an old revocation list, and may admit revoked keys";
-                    warn("revocations_outdated", problem, FOLLOW_MAP);
+                    warn(WarningKind::RevocationsOutdated, problem, FOLLOW_MAP);
                 }
                 if !process.has_ca_keys {
                     let advice = "it fetches the key from another control API: start all of them, \
                                   and check its log";
-                    warn("ca_key_missing", "lacks a key of the CA", advice);
+                    warn(WarningKind::CaKeyMissing, "lacks a key of the CA", advice);
                 }
             }
             Err(reason) => {
@@ -73,20 +73,20 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
                          `nbdctl ca revoke {machine}`"
                     ),
                 };
-                warn("control_silent", &format!("does not answer: {reason}"), &advice);
+                warn(WarningKind::ControlSilent, &format!("does not answer: {reason}"), &advice);
             }
         }
     }
     if access.rotation != RotationStep::None {
         let message = "a change of the CA is unfinished, so the old CA is still trusted".to_owned();
         let advice = "continue it with `nbdctl ca rotate`, which names who is missing".to_owned();
-        warnings.push(warning("rotation_unfinished", None, message, advice));
+        warnings.push(warning(WarningKind::RotationUnfinished, None, message, advice));
     }
     if access.is_almost_full {
         let message = "the record of certificates and tokens is over 80 % full".to_owned();
         let advice = "a full record refuses new clients: find unused ones with `nbdctl ca list`, \
                       and run `nbdctl ca revoke`";
-        warnings.push(warning("access_record_full", None, message, advice.to_owned()));
+        warnings.push(warning(WarningKind::AccessRecordFull, None, message, advice.to_owned()));
     }
     warnings
 }

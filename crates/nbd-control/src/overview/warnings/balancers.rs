@@ -1,7 +1,7 @@
 //! Load balancers that have fallen silent or lack a certificate, and the loss of the last one.
 
 use nbd_api::command::Command;
-use nbd_api::{Balancer, BalancerState, HealthWarning};
+use nbd_api::{Balancer, BalancerState, HealthWarning, WarningKind};
 
 use super::{Overview, duration, warning};
 use crate::overview::addresses::Listener;
@@ -34,7 +34,7 @@ fn uncertified(overview: &Overview) -> Vec<HealthWarning> {
         } else {
             format!("run `{renew}`, and copy the directory to that machine")
         };
-        Some(warning("certificate_lacks_address", None, message, advice))
+        Some(warning(WarningKind::CertificateLacksAddress, None, message, advice))
     };
     all.iter().filter_map(check).collect()
 }
@@ -43,7 +43,12 @@ fn none_left(balancers: &[Balancer]) -> Option<HealthWarning> {
     let last = balancers.iter().min_by_key(|it| it.silent_seconds)?;
     balancers.iter().all(|it| it.state != BalancerState::Up).then(|| {
         let message = "no load balancer is up, so their clients cannot attach".to_owned();
-        warning("no_balancer", None, message, format!("start {} or another one", last.name))
+        warning(
+            WarningKind::NoBalancer,
+            None,
+            message,
+            format!("start {} or another one", last.name),
+        )
     })
 }
 
@@ -52,5 +57,5 @@ fn silent(balancer: &Balancer) -> HealthWarning {
     let message = format!("the load balancer {} has been silent for {time}", balancer.name);
     let advice = "start it, or check its log and its link to the nodes of shard 0. This warning \
                   ends after a day, or with `nbdctl node remove` for a machine from `join`";
-    warning("balancer_silent", None, message, advice.to_owned())
+    warning(WarningKind::BalancerSilent, None, message, advice.to_owned())
 }

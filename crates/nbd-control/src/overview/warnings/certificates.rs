@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_rpc::v1;
 use nbd_tls::files::{CA_CERT, CA_CRL, SERVER_CERT};
 
@@ -60,7 +60,12 @@ fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
                 (CA_CERT, _) => change_ca,
                 _ => REPLACE,
             };
-            warnings.push(warning("certificate_expires", node, message, advice.to_owned()));
+            warnings.push(warning(
+                WarningKind::CertificateExpires,
+                node,
+                message,
+                advice.to_owned(),
+            ));
         }
         if !store_error.is_empty() {
             // The control API that answers may be among those of the machines, which have names.
@@ -75,16 +80,21 @@ fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
                 Some(_) => FOLLOW_MAP.to_owned(),
                 None => format!("copy the newest {CA_CRL} to its TLS directory"),
             };
-            warnings.push(warning("revocations_outdated", node, message, advice));
+            warnings.push(warning(WarningKind::RevocationsOutdated, node, message, advice));
         }
         if !renewal_error.is_empty() {
             let message = format!("{who} cannot renew its certificate at {renewal_error}");
-            warnings.push(warning("renewal_fails", node, message, mend_renewal.to_owned()));
+            warnings.push(warning(
+                WarningKind::RenewalFails,
+                node,
+                message,
+                mend_renewal.to_owned(),
+            ));
         }
         if !reload_error.is_empty() {
             let message = format!("{who} {reload_error}");
             let advice = "correct the file; until then, its last valid version stays in effect";
-            warnings.push(warning("tls_file_invalid", node, message, advice.to_owned()));
+            warnings.push(warning(WarningKind::TlsFileInvalid, node, message, advice.to_owned()));
         }
     }
     // Each load balancer reports to several nodes.

@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 
 use super::{Overview, duration, warning};
 use crate::limits::CLOCK_SKEW_MS_MAX;
@@ -64,7 +64,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         let side = if ahead > 0 { "ahead of" } else { "behind" };
         let message = format!("the clock of {name} is {time} {side} the clock of {reference}");
         let advice = "synchronize the clocks with NTP, so that the times in logs agree".to_owned();
-        warning("clock_skew", node, message, advice)
+        warning(WarningKind::ClockSkew, node, message, advice)
     };
     clocks.iter().filter(|(_, clock)| !clock.agrees_with(usual)).map(describe).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 
 use super::warning;
 use crate::cluster::Cluster;
@@ -34,7 +34,7 @@ pub(super) fn stale_contacts(overview: &Overview) -> impl Iterator<Item = Health
     balancers.map(|name| format!("the load balancer {name}")).chain(own).map(|who| {
         let message = format!("{who} would not find the cluster after a restart");
         let advice = "name a node that stays in its file or in --join, and give it --state-dir";
-        warning("stale_contacts", None, message, advice.to_owned())
+        warning(WarningKind::StaleContacts, None, message, advice.to_owned())
     })
 }
 
@@ -49,7 +49,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
             let message = format!("{who} cannot reload its configuration: {error}");
             let advice =
                 "the old configuration stays in effect until a reload or a restart succeeds";
-            warnings.push(warning("reload_failed", node, message, advice.to_owned()));
+            warnings.push(warning(WarningKind::ReloadFailed, node, message, advice.to_owned()));
         }
         // Earlier releases report no digest.
         if digest != 0 {
@@ -59,7 +59,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     if let Some(error) = &overview.token_file_error {
         let message = format!("{CONTROL_API} cannot use all of its token file: {error}");
         let advice = "correct the file; until then, only the tokens of its valid lines work";
-        warnings.push(warning("token_file_invalid", None, message, advice.to_owned()));
+        warnings.push(warning(WarningKind::TokenFileInvalid, None, message, advice.to_owned()));
     }
     if groups.len() > 1 {
         let group =
@@ -67,7 +67,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         let groups: Vec<_> = groups.iter().map(group).collect();
         let message = format!("the cluster configurations differ: {}", groups.join("; "));
         let advice = "copy the same cluster.toml to each machine, and reload its services";
-        warnings.push(warning("config_differs", None, message, advice.to_owned()));
+        warnings.push(warning(WarningKind::ConfigDiffers, None, message, advice.to_owned()));
     }
     warnings
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use nbd_api::command::Command;
 use nbd_api::time::from_millis;
-use nbd_api::{CopyAges, CopyKind, FillKind, HealthWarning, LastCopy};
+use nbd_api::{CopyAges, CopyKind, FillKind, HealthWarning, LastCopy, WarningKind};
 use nbd_rpc::v1;
 
 use super::{Overview, warning};
@@ -60,7 +60,11 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
              more time. If the job has ended for good, remove the label {label}",
             kind.max_age_label(),
         );
-        Some(warning(&format!("{command}_overdue"), None, message, advice))
+        let kind = match kind {
+            CopyKind::Backup => WarningKind::BackupOverdue,
+            CopyKind::Mirror => WarningKind::MirrorOverdue,
+        };
+        Some(warning(kind, None, message, advice))
     };
     overview.copies().into_iter().filter_map(describe).collect()
 }
@@ -75,12 +79,12 @@ pub(super) fn incomplete(overview: &Overview) -> Vec<HealthWarning> {
         let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
         let (kind, message, advice) = match FillKind::from_number(kind)? {
             FillKind::Standby => (
-                "standby_incomplete",
+                WarningKind::StandbyIncomplete,
                 format!("no complete round can be promoted for the standby {first:?}{others}"),
                 "let `nbdctl mirror` finish a round".to_owned(),
             ),
             kind => (
-                "volume_unfinished",
+                WarningKind::VolumeUnfinished,
                 format!(
                     "the {} into volume {first:?}{others} has not finished, so clients must wait",
                     kind.as_str()

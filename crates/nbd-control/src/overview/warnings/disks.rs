@@ -1,6 +1,6 @@
 //! Finds disks that hang, are slow, or are nearly full.
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_copy::human;
 use nbd_rpc::limits::SLOW_READ_MS;
 use nbd_rpc::v1;
@@ -22,13 +22,19 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
 fn speed(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
     let facts = reply.facts.as_ref()?;
     let (kind, problem) = if facts.write_pending_ms >= HUNG_WRITE_MS {
-        ("disk_hung", format!("has not finished a write for {}", duration(facts.write_pending_ms)))
+        (
+            WarningKind::DiskHung,
+            format!("has not finished a write for {}", duration(facts.write_pending_ms)),
+        )
     } else if facts.probe_pending_ms >= HUNG_WRITE_MS {
-        ("disk_hung", format!("has not finished a read for {}", duration(facts.probe_pending_ms)))
+        (
+            WarningKind::DiskHung,
+            format!("has not finished a read for {}", duration(facts.probe_pending_ms)),
+        )
     } else if let Some(write_ms) = slow_write_ms(facts) {
-        ("disk_slow", format!("needs {} for a write", duration(write_ms)))
+        (WarningKind::DiskSlow, format!("needs {} for a write", duration(write_ms)))
     } else {
-        ("disk_slow", format!("needs {} for a read", duration(slow_read_ms(facts)?)))
+        (WarningKind::DiskSlow, format!("needs {} for a read", duration(slow_read_ms(facts)?)))
     };
     let advice = format!(
         "check the disk and its other users with `dmesg` and `iostat -x`; run `nbdctl node drain \
@@ -80,7 +86,7 @@ fn stalled_resync(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning>
              directory"
         ),
     };
-    Some(warning("resync_lacks_space", Some(node), message, advice))
+    Some(warning(WarningKind::ResyncLacksSpace, Some(node), message, advice))
 }
 
 fn space(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
@@ -99,7 +105,7 @@ fn space(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
         } else {
             "delete or trim volumes, or grow the file system"
         };
-        warning("disk_nearly_full", Some(node), message, advice.to_owned())
+        warning(WarningKind::DiskNearlyFull, Some(node), message, advice.to_owned())
     })
 }
 

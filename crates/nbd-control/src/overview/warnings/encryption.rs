@@ -1,6 +1,6 @@
 //! Finds nodes that would accept a plain disk, although others refuse one.
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 
 use super::{Overview, warning};
 
@@ -16,7 +16,12 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
             Some(true) => "start it with --require-encrypted-disk",
             _ => "give it an encrypted disk, and start it with --require-encrypted-disk",
         };
-        warnings.push(warning("disk_encryption_mixed", Some(node), message, advice.to_owned()));
+        warnings.push(warning(
+            WarningKind::DiskEncryptionMixed,
+            Some(node),
+            message,
+            advice.to_owned(),
+        ));
     }
     warnings
 }

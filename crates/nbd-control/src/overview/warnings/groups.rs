@@ -1,6 +1,6 @@
 //! Snapshots of unfinished groups. No list shows them, but they take space and reserve their names.
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_rpc::v1::StuckSnapshots;
 
 use super::{Overview, warning};
@@ -15,7 +15,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
             "a pending snapshot takes space until shard {deciding_shard} answers: start or \
              recover that shard, and check its links"
         );
-        warning("snapshot_pending", None, message, advice)
+        warning(WarningKind::SnapshotPending, None, message, advice)
     };
     overview.answering().flat_map(|(_, reply)| &reply.stuck_snapshots).map(describe).collect()
 }

@@ -1,6 +1,6 @@
 //! Warnings about replicas whose data may be older than that of their shard, or differs from it.
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_model::ShardId;
 use nbd_rpc::v1;
 
@@ -34,7 +34,7 @@ fn old_copy(overview: &Overview, node: &str, kept: ShardId) -> Option<HealthWarn
     let message = format!("{node} keeps an old replica that may have volumes of shard {down}");
     let advice = "if that shard is lost, stop the node, and save them with `nbdctl export \
                   --data-dir`";
-    Some(warning("old_copy", Some(node), message, advice.to_owned()))
+    Some(warning(WarningKind::OldCopy, Some(node), message, advice.to_owned()))
 }
 
 fn of_replica(
@@ -46,7 +46,7 @@ fn of_replica(
     let who = format!("the replica of shard {shard} on {node}");
     let (kind, message, advice) = if status.is_diverged {
         (
-            "history_differs",
+            WarningKind::HistoryDiffers,
             format!("{who} has another history than the majority, and may hold lost writes"),
             "stop the node, save its volumes with `nbdctl export --data-dir`, and start it with \
              an empty directory; see \"Different histories\" in RECOVERY.md"
@@ -54,7 +54,7 @@ fn of_replica(
         )
     } else if status.is_superseded && !is_down {
         (
-            "replica_superseded",
+            WarningKind::ReplicaSuperseded,
             format!("{who} has stopped, because the shard was recovered without it"),
             format!(
                 "it may hold lost writes, and {node} gets no new replica of the shard: see \"Old \
@@ -63,7 +63,7 @@ fn of_replica(
         )
     } else if !status.conflicting_nodes.is_empty() {
         (
-            "history_differs",
+            WarningKind::HistoryDiffers,
             format!("{who} has another history than {}", status.conflicting_nodes.join(", ")),
             "start all voters, so that a majority decides, and empty no directory before you \
              have read \"Different histories\" in RECOVERY.md"
@@ -71,7 +71,7 @@ fn of_replica(
         )
     } else if status.is_unchecked_copy && is_down {
         (
-            "directory_copied",
+            WarningKind::DirectoryCopied,
             format!("{who} does not vote yet, because its data directory is a copy"),
             format!(
                 "start all other voters; if the copy is certainly the newest state of {node}, \

@@ -1,6 +1,6 @@
 //! A format level that all processes support, but that nobody has raised.
 
-use nbd_api::{HealthWarning, Upgrade};
+use nbd_api::{HealthWarning, Upgrade, WarningKind};
 
 use super::{Overview, warning};
 
@@ -13,6 +13,6 @@ pub(super) fn pending(overview: &Overview) -> Option<HealthWarning> {
     (level < target_level && blockers.is_empty() && uptimes.min()? > START_MS).then(|| {
         let message = format!("the cluster has format level {level}, and can have {target_level}");
         let advice = "run `nbdctl cluster upgrade`, unless you may return to the earlier release";
-        warning("upgrade_pending", None, message, advice.to_owned())
+        warning(WarningKind::UpgradePending, None, message, advice.to_owned())
     })
 }

@@ -1,6 +1,6 @@
 //! Finds broken links between two running nodes, and between a load balancer and the nodes.
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_rpc::v1;
 
 use super::{Overview, warning};
@@ -32,12 +32,12 @@ fn judge_balancer(balancer: &v1::KnownBalancer) -> Option<HealthWarning> {
     if *follows_no_node {
         let message = format!("{who} reports to the nodes, but learns no leader from them");
         let advice = "check its log, and the MTU of its machine and its switch port".to_owned();
-        return Some(warning("link_down", None, message, advice));
+        return Some(warning(WarningKind::LinkDown, None, message, advice));
     }
     (!detoured_node.is_empty()).then(|| {
         let message = format!("{who} reaches {detoured_node} only through another node");
-        let warning = warning("link_down", None, message, CHECK_NETWORK.to_owned());
-        HealthWarning { peer: Some(detoured_node.clone()), ..warning }
+        let warning = warning(WarningKind::LinkDown, None, message, CHECK_NETWORK.to_owned());
+        warning.of_peer(detoured_node)
     })
 }
 
@@ -63,8 +63,8 @@ fn judge(overview: &Overview, node: &str, link: &v1::BrokenLink) -> Option<Healt
         )
     };
     let message = format!("{node} cannot reach {peer} at {address}: {reason}");
-    let warning = warning("link_down", Some(node), message, advice);
-    Some(HealthWarning { peer: Some(peer.clone()), ..warning })
+    let warning = warning(WarningKind::LinkDown, Some(node), message, advice);
+    Some(warning.of_peer(peer))
 }
 
 #[cfg(test)]

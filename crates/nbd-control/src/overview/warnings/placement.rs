@@ -1,6 +1,6 @@
 //! What automatic placement cannot mend without an operator.
 
-use nbd_api::{HealthWarning, PlanObstacle};
+use nbd_api::{HealthWarning, PlanObstacle, WarningKind};
 use nbd_model::{ClusterMap, Placement, ShardId};
 use nbd_rpc::v1;
 
@@ -15,7 +15,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     if map.placement == Placement::Paused {
         let message = "placement is paused, so no dead node is replaced".to_owned();
         let advice = "resume it with `nbdctl cluster set --placement auto`".to_owned();
-        warnings.push(warning("placement_paused", None, message, advice));
+        warnings.push(warning(WarningKind::PlacementPaused, None, message, advice));
     }
     for (shard, reply) in overview.answering() {
         warnings.extend(few_voters(overview, map, shard, reply));
@@ -26,7 +26,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         if node.answer.is_err() && overview.shards_of(name).is_empty() {
             let message = format!("{name} is down, and has no replicas");
             let advice = format!("start it, or forget it with `nbdctl node remove {name}`");
-            warnings.push(warning("node_down", Some(name), message, advice));
+            warnings.push(warning(WarningKind::NodeDown, Some(name), message, advice));
         }
     }
     warnings
@@ -46,7 +46,7 @@ pub(super) fn stuck_splits(overview: &Overview) -> impl Iterator<Item = HealthWa
                  their disks"
             ),
         };
-        warning("split_stuck", None, message, advice)
+        warning(WarningKind::SplitStuck, None, message, advice)
     })
 }
 
@@ -60,7 +60,7 @@ fn blocked(overview: &Overview) -> Vec<HealthWarning> {
             0 => "`nbdctl cluster plan` shows the whole plan".to_owned(),
             more => format!("`nbdctl cluster plan` lists {more} more of this kind"),
         };
-        warning("placement_blocked", None, message, advice)
+        warning(WarningKind::PlacementBlocked, None, message, advice)
     };
     blockers.chunk_by(|one, other| one.kind == other.kind).map(describe).collect()
 }
@@ -85,7 +85,7 @@ fn few_voters(
     let message = format!("shard {shard} has only {count} {replicas}, and the planner adds none");
     let advice =
         format!("run `nbdctl cluster set --replicas 3`, or `nbdctl shard add {shard} {node}`");
-    Some(warning("few_voters", None, message, advice))
+    Some(warning(WarningKind::FewVoters, None, message, advice))
 }
 
 fn large_family(overview: &Overview, reply: &v1::GetShardReply) -> Option<HealthWarning> {
@@ -97,5 +97,5 @@ fn large_family(overview: &Overview, reply: &v1::GetShardReply) -> Option<Health
     );
     let advice = "they must fit on one node: delete snapshots or clones, copy clones into other \
                   shards with `nbdctl volume clone --copy`, or add larger nodes";
-    Some(warning("family_large", Some(node), message, advice.to_owned()))
+    Some(warning(WarningKind::FamilyLarge, Some(node), message, advice.to_owned()))
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_rpc::v1;
 
 use super::warning;
 use crate::overview::Overview;
 
-const KIND: &str = "rules_bypassed";
+const KIND: WarningKind = WarningKind::RulesBypassed;
 
 const REQUIRE: &str = "require";
 

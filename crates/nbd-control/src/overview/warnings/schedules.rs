@@ -1,6 +1,6 @@
 //! Schedules that take no snapshots.
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_rpc::v1::OverdueSchedules;
 
 use super::{Overview, warning};
@@ -12,7 +12,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
             more => format!("the scheduled snapshots of {first:?} and {more} more are overdue"),
         };
         warning(
-            "schedule_overdue",
+            WarningKind::ScheduleOverdue,
             None,
             message,
             format!("{reason}; the leader retries each minute"),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nbd_api::{BalancerState, HealthWarning};
+use nbd_api::{BalancerState, HealthWarning, WarningKind};
 
 use super::{Overview, warning};
 
@@ -26,7 +26,7 @@ pub(super) fn mixed(overview: &Overview) -> Option<HealthWarning> {
         });
         let message = format!("an upgrade is unfinished: {}", Vec::from_iter(groups).join("; "));
         let advice = "install one release everywhere, and restart the processes one at a time";
-        warning("versions_differ", None, message, advice.to_owned())
+        warning(WarningKind::VersionsDiffer, None, message, advice.to_owned())
     })
 }
 

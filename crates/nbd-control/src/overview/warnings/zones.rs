@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nbd_api::HealthWarning;
+use nbd_api::{HealthWarning, WarningKind};
 use nbd_model::ClusterMap;
 use nbd_model::cluster_map::{default_zone, is_loopback};
 
@@ -11,9 +11,9 @@ use super::{Overview, warning};
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     let Some(map) = overview.followed_map() else { return Vec::new() };
     let findings = [
-        ("zones_share_machine", shared_machine(overview)),
-        ("zones_alike", alike(map)),
-        ("zone_missing", missing(map)),
+        (WarningKind::ZonesShareMachine, shared_machine(overview)),
+        (WarningKind::ZonesAlike, alike(map)),
+        (WarningKind::ZoneMissing, missing(map)),
     ];
     let describe = |(kind, finding): (_, Option<Finding>)| {
         let (node, message) = finding?;

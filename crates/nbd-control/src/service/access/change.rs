@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use nbd_ca::{AccessRecord, Authority};
-use nbd_model::ClusterMap;
+use nbd_model::{ClusterMap, EventKind};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::workers::run_blocking;
@@ -51,7 +51,7 @@ impl Api {
             let message = format!("revoked the certificates of the removed node {node}");
             self.record_as(
                 String::new(),
-                Event::new("certificate_revoked", message).of_node(&node),
+                Event::of(EventKind::CertificateRevoked, message).of_node(&node),
             );
         }
         answer

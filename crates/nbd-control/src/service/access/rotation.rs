@@ -3,6 +3,7 @@
 use nbd_api::ProcessKind;
 use nbd_api::access::{RotateCa, Rotation, RotationStep};
 use nbd_ca::AccessRecord;
+use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 
 use super::processes::{Loaded, check_majorities};
@@ -59,12 +60,12 @@ impl Scope {
             return Ok(Rotation { step, missing: Vec::new() });
         };
         if step == RotationStep::None {
-            self.record(Event::new(
-                "ca_rotation",
+            self.record(Event::of(
+                EventKind::CaRotation,
                 format!("began to replace the CA {}", order.from),
             ));
         } else if next == RotationStep::None {
-            self.record(Event::new("ca_rotation", format!("retired the CA {}", order.from)));
+            self.record(Event::of(EventKind::CaRotation, format!("retired the CA {}", order.from)));
             return self.end_rotation().await;
         }
         Ok(Rotation { step: next, missing: Vec::new() })

@@ -7,7 +7,7 @@ use nbd_front::unix_time_ms;
 use nbd_model::command::{NameVolume, SeenVolume};
 use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
 use nbd_model::redirect::protocol::{self, Publication};
-use nbd_model::{FormatLevel, Outcome, Redirect, VolumeId};
+use nbd_model::{EventKind, FormatLevel, Outcome, Redirect, VolumeId};
 use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::v1::Event;
 use tracing::warn;
@@ -62,7 +62,7 @@ pub(super) fn report_wait(shard: &HostedShard, history: &History, clone: &Redire
 fn report(shard: &HostedShard, history: &History, clone: &Redirect, sequel: &str) {
     let message = format!("since a recovery, another volume has the name of this one; {sequel}");
     warn!(volume = clone.volume.0, name = &*clone.name, "{message}");
-    let event = Event { is_warning: true, ..Event::new("volume_name_lost", message) };
+    let event = Event { is_warning: true, ..Event::of(EventKind::VolumeNameLost, message) };
     history.record(event.of_volume(&clone.name).of_shard(shard.group.shard()));
 }
 

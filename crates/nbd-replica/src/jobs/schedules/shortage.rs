@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use metrics::Counter;
 use nbd_front::RunError;
-use nbd_model::{LogIndex, SnapshotInfo, VolumeId};
+use nbd_model::{EventKind, LogIndex, SnapshotInfo, VolumeId};
 use nbd_replica_core::disk::space::shortage::Shortage;
 use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::v1::Event;
@@ -84,7 +84,7 @@ impl<'a> Relief<'a> {
             "snapshot {} was deleted, because the disk of a replica is almost full",
             snapshot.name
         );
-        let event = Event::new("snapshot_deleted", message).warning().of_shard(shard);
+        let event = Event::of(EventKind::SnapshotDeleted, message).warning().of_shard(shard);
         self.history.record(event.of_volume(volume.as_deref().unwrap_or_default()));
         Ok(true)
     }
