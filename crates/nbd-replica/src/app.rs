@@ -111,6 +111,9 @@ pub enum StartError {
     /// The leader of shard 0 has not registered a new node.
     #[error("cannot join the cluster: {0}")]
     Refused(String),
+    /// As `Refused`, but no repeat helps: the node needs another name, address or release.
+    #[error("cannot join the cluster: {0}")]
+    NotAdmitted(String),
     #[error(transparent)]
     Listen(#[from] ListenError),
     /// The HTTP socket cannot be duplicated for the probes that run while the store opens.

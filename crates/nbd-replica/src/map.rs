@@ -26,15 +26,18 @@ pub(crate) mod start;
 pub(crate) mod upkeep;
 
 use nbd_model::FormatLevel;
+use nbd_rpc::conflicting;
+use nbd_rpc::v1::Conflict;
 use tonic::Status;
 
 pub(crate) use self::editor::MapEditor;
 
 /// The refusal of a call that needs the map.
 pub(crate) fn no_map() -> Status {
-    Status::failed_precondition(format!(
+    let text = format!(
         "the cluster has no map yet, because all shards need format level {}: run `nbdctl cluster \
          upgrade`, or give a new cluster a few seconds",
         FormatLevel::GROWTH
-    ))
+    );
+    conflicting(Conflict::UpgradeRequired, text)
 }

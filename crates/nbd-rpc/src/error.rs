@@ -5,8 +5,9 @@ use std::error::Error;
 use nbd_model::{ClusterId, ClusterName, FormatLevel, InvalidName, NodeName, ReplicaId, ShardId};
 use tonic::{Code, Status};
 
+use crate::conflict::conflicting;
 use crate::not_begun::not_begun;
-use crate::v1::NotBegun;
+use crate::v1::{Conflict, NotBegun};
 
 /// Why a service refuses a call. The messages appear in the caller's log, so they name both sides.
 ///
@@ -113,6 +114,7 @@ impl From<CallRefusal> for Status {
             | CallRefusal::CallerWithoutId(_) => not_begun(NotBegun::OtherCluster, text),
             // A lagging replica gets the ID within moments, so the caller must try again.
             CallRefusal::NodeWithoutId(_) => not_begun(NotBegun::NoLeader, text),
+            CallRefusal::Level { .. } => conflicting(Conflict::EarlierRelease, text),
             _ => Self::new(refusal.code(), text),
         }
     }

@@ -13,7 +13,7 @@
 //! - [`identity`]: checks of protocol version, cluster, node, directory and replica.
 //! - [`known_cluster`]: the cluster ID of this process, and its checks; [`id_search`] learns it.
 //! - [`error`]: [`CallRefusal`] for refused calls, and [`reason`] to describe failed calls.
-//! - [`mod@conflict`]: `Control` calls that conflict with the current state.
+//! - [`mod@conflict`]: calls that conflict with the current state.
 //! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
 //! - [`forward`]: calls that a node passes on to the leader.
 //! - [`redirect`]: the messages about clones whose names belong to another shard.
@@ -56,7 +56,7 @@ use tonic::codegen::tokio_stream::Stream;
 
 pub use access::Credentials;
 pub use channels::Channels;
-pub use conflict::{conflict, conflict_of};
+pub use conflict::{conflict, conflict_kind, conflict_of, conflicting};
 pub use connect::{InvalidAddress, channel, incoming, serve, server, with_timeout};
 pub use error::{CallRefusal, is_denied, is_refusal, never_sent, reason, strip_os_error_codes};
 pub use forward::{asks_to_forward, forward_if};

@@ -341,6 +341,7 @@ fn excuse_start(records: &Records, machine: usize, error: anyhow::Error) -> anyh
         error.downcast_ref(),
         Some(
             StartError::Refused(_)
+                | StartError::NotAdmitted(_)
                 | StartError::Join(JoinError::Unreachable(..) | JoinError::NoMap(_))
         )
     );

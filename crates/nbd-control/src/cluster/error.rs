@@ -79,16 +79,20 @@ pub(super) fn require_upgrade(status: Status) -> Status {
     if status.code() != Code::Unimplemented {
         return status;
     }
-    let conflict = v1::Conflict::UpgradeRequired.into();
+
     let text = "a node of the shard runs a release without this feature: upgrade all processes, \
                 then run `nbdctl cluster upgrade`";
-    nbd_rpc::conflict(&v1::ConflictDetail { conflict, ..Default::default() }, text)
+    nbd_rpc::conflicting(v1::Conflict::UpgradeRequired, text)
 }
 
 fn conflict(status: &Status) -> Conflict {
     let detail = v1::ConflictDetail::decode(status.details()).unwrap_or_default();
     match detail.conflict() {
-        v1::Conflict::Unspecified | v1::Conflict::Changed => Conflict::Other,
+        v1::Conflict::Unspecified
+        | v1::Conflict::Changed
+        | v1::Conflict::Barred
+        | v1::Conflict::NotAdmitted
+        | v1::Conflict::EarlierRelease => Conflict::Other,
         v1::Conflict::VolumeExists => Conflict::VolumeExists,
         v1::Conflict::KeyReused => Conflict::KeyReused,
         v1::Conflict::Redirected => detail.volume.map_or(Conflict::Other, |clone| {

@@ -42,7 +42,6 @@ use crate::config::Config;
 use crate::control_service::{self, ControlParts};
 use crate::cuts::{Coordinator, Leaders};
 use crate::diagnostics::{self, Diagnostics};
-use crate::gauges;
 use crate::history::file::HistoryFile;
 use crate::history::neighbours::Neighbours;
 use crate::history::replica_events::ReplicaEvents;
@@ -71,6 +70,7 @@ use crate::repair::chunk_service::{ChunkService, ChunkServiceParts};
 use crate::repair::resync::{ChunkPeers, ResyncParts};
 use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
 use crate::usage::UsageMeter;
+use crate::{StartError, gauges};
 
 /// Time for peers to close their gRPC connections during shutdown. A partitioned peer never closes
 /// its connection.
@@ -236,7 +236,7 @@ impl Services {
     }
 
     /// Starts the tasks of the cluster map. Waits until a new node is registered, or says why not.
-    pub(super) async fn register(&self, config: &Config, file: MapFile) -> Result<(), String> {
+    pub(super) async fn register(&self, config: &Config, file: MapFile) -> Result<(), StartError> {
         self.spawn(map::upkeep::follow(self.map(), self.stop.clone()));
         let registration = Registration::new(self.map(), config.flags());
         if config.is_new {

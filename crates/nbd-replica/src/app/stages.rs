@@ -25,12 +25,11 @@ use nbd_replica_core::sessions::relay_service::{self, RelayService, owner_number
 use nbd_replica_core::sessions::session_service;
 use nbd_rpc::KnownCluster;
 use nbd_service::http::serve_http;
-use nbd_service::listen;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::tls::Tls;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::workers::{Worker, run_blocking};
-use nbd_service::{Readiness, Shutdown, health, trace};
+use nbd_service::{Readiness, Shutdown, health, listen, trace};
 use nbd_store::{ChunkKey, MapFile, NodeStore, OpenError, ShardChoice, StoreOptions};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -162,7 +161,7 @@ pub(super) async fn start(
         drop(running.starter.log);
         // The refusal matters more than a failure of the stop.
         let _ = replica.stop().await;
-        return Err(StartError::Refused(refusal));
+        return Err(refusal);
     }
     Ok(replica)
 }

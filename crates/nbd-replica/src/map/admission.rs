@@ -2,6 +2,8 @@
 
 use nbd_model::cluster_map::{NODES_MAX, default_zone, is_loopback};
 use nbd_model::{ClusterMap, MapNode, NodeFlags, NodeName, ReplicaAddresses, ReplicaRegistration};
+use nbd_rpc::conflicting;
+use nbd_rpc::v1::Conflict;
 use tonic::Status;
 
 /// Why a node may not register. Each message ends with the remedy.
@@ -34,7 +36,14 @@ pub(super) enum Refusal {
 
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
-        Self::failed_precondition(refusal.to_string())
+        let text = refusal.to_string();
+        match refusal {
+            Refusal::Unreachable(..) | Refusal::Loopback(_) => Self::failed_precondition(text),
+            Refusal::Removed(_)
+            | Refusal::NameInUse(..)
+            | Refusal::AddressInUse(..)
+            | Refusal::Full => conflicting(Conflict::NotAdmitted, text),
+        }
     }
 }
 

@@ -76,7 +76,7 @@ impl Config {
             live.set_seeds(join.addresses);
             let config = Self { live, is_new, tls, ..Self::new(cluster, node, data_dir, tuning)? };
             if is_new {
-                check(&config, directory).await.map_err(StartError::Refused)?;
+                check(&config, directory).await?;
             }
             Ok(config)
         })
@@ -101,7 +101,7 @@ async fn find(
 }
 
 /// Asks whether the node may register, before its directory is bound to a name and a cluster.
-async fn check(config: &Config, directory: u128) -> Result<(), String> {
+async fn check(config: &Config, directory: u128) -> Result<(), StartError> {
     let identity = NodeIdentity {
         cluster: config.expected_cluster(),
         node: config.node.clone(),

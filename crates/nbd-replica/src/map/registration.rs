@@ -5,7 +5,7 @@ use std::time::Duration;
 use nbd_map::JOIN_TIMEOUT;
 use nbd_model::{ClusterMap, MapPolicy, NodeFlags, Zone};
 use nbd_rpc::v1::map_client::MapClient;
-use nbd_rpc::{is_refusal, reason, v1};
+use nbd_rpc::{conflict_kind, is_refusal, reason, v1};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -13,6 +13,7 @@ use tracing::{debug, info, warn};
 
 use super::MapEditor;
 use super::admission::entry_for;
+use crate::StartError;
 use crate::members::formation::NodeIdentity;
 
 /// Interval between attempts, and between looks at a file that may have been reloaded.
@@ -35,7 +36,7 @@ impl Registration {
     }
 
     /// Registers a node that has `--join`, and is new to the cluster. The node must serve gRPC.
-    pub(crate) async fn join(&self) -> Result<(), String> {
+    pub(crate) async fn join(&self) -> Result<(), StartError> {
         let version = tokio::select! {
             version = insist(|| self.send(String::new())) => version?,
             // The leader can fail between the registration and its answer.
@@ -119,16 +120,19 @@ pub(super) async fn register(
 }
 
 /// Repeats `attempt` until the leader decides, or [`JOIN_TIMEOUT`] has passed. Returns the version
-/// of the map, or the reason.
+/// of the map.
 pub(super) async fn insist<F: Future<Output = Result<Response<v1::MapChanged>, Status>>>(
     attempt: impl Fn() -> F,
-) -> Result<u64, String> {
+) -> Result<u64, StartError> {
     let began = Instant::now();
     loop {
         match attempt().await {
             Ok(reply) => return Ok(reply.into_inner().version),
+            Err(status) if conflict_kind(&status).is_some() => {
+                return Err(StartError::NotAdmitted(reason(&status)));
+            }
             Err(status) if is_refusal(&status) || began.elapsed() >= JOIN_TIMEOUT => {
-                return Err(reason(&status));
+                return Err(StartError::Refused(reason(&status)));
             }
             Err(_) => sleep(RETRY_WAIT).await,
         }

@@ -49,8 +49,6 @@ use crate::registry::{HostedReplica, Replicas};
 use crate::repair::scrub::ScrubState;
 use crate::usage::UsageMeter;
 
-pub(crate) use self::barring::BARRED_MARK;
-pub(crate) use self::format_level::{OLD_DATA_MARK, TOO_OLD_MARK};
 pub(crate) use self::give_up::may_have_data;
 pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
 pub(crate) use self::placeholder::placeholder_of;

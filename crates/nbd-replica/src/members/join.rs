@@ -5,6 +5,7 @@ mod deletion;
 mod given_up;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::members::admin_service::{BARRED_MARK, placeholder_of};
+use crate::members::admin_service::placeholder_of;
 use crate::members::cluster_id;
 use crate::members::formation::{AdminPeers, NodeIdentity, ShardFormer, record_from_wire};
 use crate::members::invitation::Invitation;
@@ -82,7 +83,7 @@ impl ShardFormer {
                     }
                     Err(status) => {
                         let reason = nbd_rpc::reason(&status);
-                        if reason.contains(BARRED_MARK) {
+                        if is_barred(&status) {
                             self.obstacles.set(shard, &reason);
                         }
                         // The errors of a dead machine alternate, and must not count as a change.
@@ -151,6 +152,24 @@ async fn join_through(
         .map_err(tonic::Status::failed_precondition)?;
     info!(%shard, replica = %id, "joining under a new id");
     Ok(formation)
+}
+
+/// Why each node has refused a join.
+#[derive(Default)]
+struct Refusals {
+    reasons: Vec<String>,
+    /// Whether a leader keeps this node out until an operator or the planner adds it.
+    is_barred: bool,
+}
+
+impl fmt::Display for Refusals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.reasons)
+    }
+}
+
+fn is_barred(status: &tonic::Status) -> bool {
+    nbd_rpc::conflict_kind(status) == Some(v1::Conflict::Barred)
 }
 
 fn client_of(
@@ -360,14 +379,14 @@ impl MemberWatch {
                 self.given_up.note(id).await;
                 let tried = self.rejoin(Some(id)).await;
                 has_started_over |= is_stuck && tried.is_ok();
-                if let Err(reasons) = tried
+                if let Err(refusals) = tried
                     && logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
                 {
                     logged = Some(Instant::now());
-                    if self.has_moved_away(id, &reasons).await {
+                    if self.has_moved_away(id, &refusals).await {
                         return self.group.ended().cancel();
                     }
-                    warn!(%shard, replica = %id, ?reasons, "cannot join under a new id yet");
+                    warn!(%shard, replica = %id, %refusals, "cannot join under a new id yet");
                 }
                 (settled_at, verified) = (Instant::now(), false);
                 continue;
@@ -384,21 +403,21 @@ impl MemberWatch {
                             Listing::Member => self.removed.remove(shard),
                             Listing::Readmitted if is_planted(Fault::RemovedReplicaStaysOut) => {}
                             Listing::Readmitted | Listing::Awaited => {
-                                if let Err(reasons) = self.rejoin(None).await {
-                                    info!(%shard, ?reasons, "cannot rejoin the group yet");
+                                if let Err(refusals) = self.rejoin(None).await {
+                                    info!(%shard, %refusals, "cannot rejoin the group yet");
                                 }
                             }
                             Listing::Absent if self.given_up.has(id) => {
-                                if let Err(reasons) = self.rejoin(Some(id)).await {
-                                    if self.has_moved_away(id, &reasons).await {
+                                if let Err(refusals) = self.rejoin(Some(id)).await {
+                                    if self.has_moved_away(id, &refusals).await {
                                         return self.group.ended().cancel();
                                     }
-                                    info!(%shard, ?reasons, "cannot join under a new id yet");
+                                    info!(%shard, %refusals, "cannot join under a new id yet");
                                 }
                             }
                             Listing::Absent if !is_voter && self.is_needed_again(id, &reply) => {
-                                if let Err(reasons) = self.rejoin(None).await {
-                                    info!(%shard, ?reasons, "cannot rejoin the group yet");
+                                if let Err(refusals) = self.rejoin(None).await {
+                                    info!(%shard, %refusals, "cannot rejoin the group yet");
                                 }
                             }
                             Listing::Absent if self.may_delete(id, &reply).await => {
@@ -427,16 +446,16 @@ impl MemberWatch {
     async fn rejoin_if_readmitted(&self, id: ReplicaId) {
         if let Ok(reply) = self.members().await
             && listed(&reply, id, self.identity.directory) == Listing::Readmitted
-            && let Err(reasons) = self.rejoin(None).await
+            && let Err(refusals) = self.rejoin(None).await
         {
-            info!(shard = %self.group.shard(), ?reasons, "cannot rejoin the group yet");
+            info!(shard = %self.group.shard(), %refusals, "cannot rejoin the group yet");
         }
     }
 
     /// Whether the replica `id` should end, although it waits for a new id. If another node has
     /// taken its place meanwhile, the `refusals` of its join never stop.
-    async fn has_moved_away(&self, id: ReplicaId, refusals: &[String]) -> bool {
-        if !refusals.iter().any(|refusal| refusal.contains(BARRED_MARK)) {
+    async fn has_moved_away(&self, id: ReplicaId, refusals: &Refusals) -> bool {
+        if !refusals.is_barred {
             return false;
         }
         let Ok(reply) = self.members().await else { return false };
@@ -505,8 +524,8 @@ impl MemberWatch {
 
     /// Replaces the local replica with a new one. The group has either removed the old replica, or
     /// removes it now as `outdated`. The error lists the failure at each node.
-    async fn rejoin(&self, outdated: Option<ReplicaId>) -> Result<(), Vec<String>> {
-        let (shard, mut reasons) = (self.group.shard(), Vec::new());
+    async fn rejoin(&self, outdated: Option<ReplicaId>) -> Result<(), Refusals> {
+        let (shard, mut refusals) = (self.group.shard(), Refusals::default());
         for grpc in self.others() {
             match join_through(&self.peers, &self.identity, shard, outdated, &grpc).await {
                 Ok(formation) => {
@@ -515,10 +534,13 @@ impl MemberWatch {
                     let _ = self.group.renew(formation).await;
                     return Ok(());
                 }
-                Err(status) => reasons.push(format!("{grpc}: {}", nbd_rpc::reason(&status))),
+                Err(status) => {
+                    refusals.is_barred |= is_barred(&status);
+                    refusals.reasons.push(format!("{grpc}: {}", nbd_rpc::reason(&status)));
+                }
             }
         }
-        Err(reasons)
+        Err(refusals)
     }
 
     /// Returns the gRPC addresses of the shard's other nodes, with the leader first.

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{FormatLevel, ShardId};
-use nbd_rpc::{v1, with_timeout};
+use nbd_rpc::{conflict_kind, v1, with_timeout};
 use tonic::Status;
 use tracing::info;
 
-use crate::members::admin_service::{OLD_DATA_MARK, TOO_OLD_MARK};
 use crate::members::formation::{AdminPeers, Founders, NodeIdentity, ShardFormer};
 
 /// How long a raise usually takes at most. A founder tries for as long as its process runs.
@@ -62,5 +61,5 @@ async fn raise(
 /// Other refusals pass, such as that of a node which has not learned the new cluster ID yet.
 fn is_final(status: &Status) -> bool {
     status.code() == tonic::Code::Unimplemented
-        || [OLD_DATA_MARK, TOO_OLD_MARK].iter().any(|mark| status.message().contains(mark))
+        || conflict_kind(status) == Some(v1::Conflict::EarlierRelease)
 }

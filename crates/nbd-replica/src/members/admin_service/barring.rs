@@ -5,12 +5,11 @@
 
 use nbd_front::RunError;
 use nbd_model::{FormatLevel, NodeName, ReplicaId, ReplicaRegistration, encode_bar_node};
+use nbd_rpc::conflicting;
+use nbd_rpc::v1::Conflict;
 use tonic::Status;
 
 use super::{AdminLeader, not_leader};
-
-/// The words by which a refused node recognizes the reason.
-pub(crate) const BARRED_MARK: &str = "was removed from shard";
 
 impl AdminLeader {
     /// Fails if the node of `new` must wait for an operator.
@@ -24,10 +23,11 @@ impl AdminLeader {
         if belongs || !reader.is_barred(node) {
             return Ok(());
         }
-        Err(Status::failed_precondition(format!(
-            "node {node} {BARRED_MARK} {shard}: run `nbdctl shard add {shard} {node}` to let it \
-             join again, or stop the node"
-        )))
+        let text = format!(
+            "node {node} was removed from shard {shard}: run `nbdctl shard add {shard} {node}` to \
+             let it join again, or stop the node"
+        );
+        Err(conflicting(Conflict::Barred, text))
     }
 
     /// Bars the node of `replica`, unless the node has another member.

@@ -15,7 +15,7 @@ use nbd_planted::{Fault, is_planted};
 use nbd_replica_core::disk::checkpoint_thread::JobError;
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1::admin_client::AdminClient;
-use nbd_rpc::{v1, with_timeout};
+use nbd_rpc::{conflicting, v1, with_timeout};
 use nbd_store::FormError;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -24,18 +24,15 @@ use tracing::info;
 use super::{AdminLeader, AdminService, CALL_TIMEOUT, FORWARD_DEADLINE, not_leader};
 use crate::registry::HostedReplica;
 
-/// The words by which a founder recognizes the refusals that last.
-pub(crate) const TOO_OLD_MARK: &str = "supports only format levels up to";
-pub(crate) const OLD_DATA_MARK: &str = "has data that an earlier release may need";
-
 pub(super) fn parse_level(level: u32) -> Result<FormatLevel, CallRefusal> {
     FormatLevel::new(level).ok_or(CallRefusal::Malformed("a format level is at least 1"))
 }
 
 fn too_old(process: &str, level: FormatLevel, level_max: FormatLevel) -> Status {
-    Status::failed_precondition(format!(
-        "{process} {TOO_OLD_MARK} {level_max}, not {level}: upgrade it first"
-    ))
+    let text = format!(
+        "{process} supports only format levels up to {level_max}, not {level}: upgrade it first"
+    );
+    conflicting(v1::Conflict::EarlierRelease, text)
 }
 
 /// The error for a member that failed a call. The operator may repeat the request.
@@ -75,8 +72,9 @@ impl AdminService {
         for member in &members {
             let is_new_node = self.check_member(shard, member, level).await?;
             if only_new_nodes && !is_new_node {
-                let text = format!("node {} {OLD_DATA_MARK}", member.node);
-                return Err(Status::failed_precondition(text));
+                let text =
+                    format!("node {} has data that an earlier release may need", member.node);
+                return Err(conflicting(v1::Conflict::EarlierRelease, text));
             }
         }
         if !is_planted(Fault::RaiseUnprepared) {

@@ -22,7 +22,7 @@ use tonic::Status;
 use tracing::info;
 
 use super::rules::{has_caught_up, is_alive};
-use super::{AdminLeader, AdminService, BARRED_MARK, CALL_TIMEOUT};
+use super::{AdminLeader, AdminService, CALL_TIMEOUT};
 use crate::members::formation::registration_from_wire;
 use crate::usage::replica_bytes;
 
@@ -270,10 +270,11 @@ impl AdminLeader {
         }
         // The repair of a placeholder bars its node, whose directory may still be registered.
         if own.is_empty() && (outdated.is_none() || reader.is_barred(node)) {
-            return Err(Status::failed_precondition(format!(
-                "node {node} {BARRED_MARK} {shard}, or never had a replica of it: wait for the \
-                 planner, or run `nbdctl shard add {shard} {node}`"
-            )));
+            let text = format!(
+                "node {node} was removed from shard {shard}, or never had a replica of it: wait \
+                 for the planner, or run `nbdctl shard add {shard} {node}`"
+            );
+            return Err(nbd_rpc::conflicting(v1::Conflict::Barred, text));
         }
         Ok(())
     }

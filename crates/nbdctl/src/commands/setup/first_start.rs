@@ -36,10 +36,6 @@ const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Words of the leader's refusals that no repeat overcomes: for a name, an address or a release.
-const CONFLICTS: [&str; 5] =
-    ["another name", "other ports", "format level", "was removed", "the limit"];
-
 /// Forms a cluster of one shard on this node. Returns its ID.
 pub(super) fn form(
     layout: &Layout,
@@ -172,7 +168,7 @@ fn explain(error: StartError, machine: &Machine) -> Failure {
         StartError::Config(_) => nbd_service::exit::USAGE,
         StartError::Join(JoinError::Denied(..)) => NOT_ALLOWED,
         StartError::Listen(_) | StartError::Join(JoinError::OtherCluster(..)) => CONFLICT,
-        StartError::Refused(why) if CONFLICTS.iter().any(|words| why.contains(words)) => CONFLICT,
+        StartError::NotAdmitted(_) => CONFLICT,
         StartError::Refused(_) | StartError::Join(_) => UNAVAILABLE,
         _ => FAILED,
     };
