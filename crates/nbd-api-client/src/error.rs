@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use nbd_api::{FieldProblem, Problem, ProblemType};
+use nbd_api::{FieldProblem, Problem, ProblemReason, ProblemType};
 use nbd_service::http::client;
 use nbd_tls::{LoadError, Reason, Refusal};
 use ureq::http::header::{LOCATION, RETRY_AFTER};
@@ -71,6 +71,10 @@ impl Error {
 
     pub fn problem_type(&self) -> Option<ProblemType> {
         self.problem().map(|problem| problem.kind)
+    }
+
+    pub fn problem_reason(&self) -> Option<ProblemReason> {
+        self.problem()?.reason()
     }
 
     /// Whether the control API says that the object is missing. The 404 of a proxy does not count.

@@ -98,6 +98,48 @@ pub struct Problem {
     /// One entry for each invalid field or parameter.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<FieldProblem>,
+    /// Tells apart the problems of one type that need different reactions. Absent for most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<ProblemReason>,
+}
+
+/// The machine-readable cause of a problem, within its type. Later versions can add reasons.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemReason {
+    /// `not-found`: the API has no such path. It may be of an earlier release.
+    UnknownPath,
+    /// `forbidden`: the request goes beyond the token's project.
+    OutsideProject,
+    /// `forbidden`: an admin of the cluster has set a lower limit.
+    AdminLimit,
+    /// `volume-attached`: no client is attached, but a single writer holds the volume.
+    WriterHolds,
+    /// A reason that this version does not know.
+    #[serde(other)]
+    Other,
+}
+
+impl Problem {
+    /// The field `reason`. Earlier releases lack it, so the words of their `detail` stand for it.
+    #[must_use]
+    pub fn reason(&self) -> Option<ProblemReason> {
+        use ProblemReason::{AdminLimit, OutsideProject, UnknownPath, WriterHolds};
+        let earlier = [
+            (ProblemType::NotFound, "unknown path: ", UnknownPath),
+            (ProblemType::Forbidden, "the token is only for the project ", OutsideProject),
+            (ProblemType::Forbidden, "the cluster's admin has limited this volume ", AdminLimit),
+            (ProblemType::VolumeAttached, "a single writer holds the volume", WriterHolds),
+        ];
+        self.reason.or_else(|| {
+            let mut earlier = earlier.into_iter();
+            Some(
+                earlier
+                    .find(|(kind, start, _)| *kind == self.kind && self.detail.starts_with(start))?
+                    .2,
+            )
+        })
+    }
 }
 
 /// An invalid field or parameter.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use nbd_ca::Addresses;
 use nbd_client::{Answer, Candidate, ConnectError, Negotiation, Preference, Turn};
-use nbd_model::writer::{Place, WriterMode};
+use nbd_model::writer::{Place, WriterMode, WriterRefusal};
 use nbd_net::Connector;
 use nbd_proto::constants::option_reply::{ERR_INVALID, ERR_POLICY, ERR_UNKNOWN, ERR_UNSUP};
 use nbd_proto::{ExportName, RemoteExport, ReplyStyle, encode_disconnect};
@@ -94,6 +94,9 @@ pub enum DialError {
     /// Another attempt may succeed.
     #[error("{0}")]
     Unavailable(String),
+    /// As `Unavailable`, but a server has answered.
+    #[error("{0}")]
+    NotReady(String),
 }
 
 /// The right that a new session claims.
@@ -168,7 +171,7 @@ impl Target {
         let offer = self.race(claim, &self.preference, avoid, socket_timeout).await?;
         let server = offer.link.server.clone();
         let error = match self.open(claim, offer).await {
-            Err(error @ DialError::Unavailable(_)) => error,
+            Err(error) if error.is_unavailable() => error,
             opened => return opened,
         };
         // A server may describe the volume, but reach no leader. It would win each attempt.
@@ -367,6 +370,16 @@ impl Session {
 }
 
 impl DialError {
+    /// Whether no server could serve the volume, so that another attempt may succeed.
+    pub const fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Unavailable(_) | Self::NotReady(_))
+    }
+
+    /// Why the cluster has refused the writer, if that is the error.
+    pub fn writer_refusal(&self) -> Option<WriterRefusal<'_>> {
+        if let Self::Refused(message) = self { WriterRefusal::of(message) } else { None }
+    }
+
     const fn is_refusal(&self) -> bool {
         matches!(self, Self::Refused(_))
     }
@@ -387,20 +400,24 @@ impl DialError {
         match (failure, is_unknown) {
             (None, true) => Self::NoVolume,
             (None, false) => Self::Invalid("no server is given".to_owned()),
-            (Some(Self::Unavailable(reason)), true) => {
-                Self::Unavailable(format!("{reason}; another server does not know the volume"))
+            (Some(mut failure), true) => {
+                if let Self::Unavailable(reason) | Self::NotReady(reason) = &mut failure {
+                    reason.push_str("; another server does not know the volume");
+                }
+                failure
             }
-            (Some(failure), _) => failure,
+            (Some(failure), false) => failure,
         }
     }
 
     /// Names the server in errors that concern only this server.
-    fn at(self, server: &str) -> Self {
-        match self {
-            Self::Unsupported(reason) => Self::Unsupported(format!("{server}: {reason}")),
-            Self::Unavailable(reason) => Self::Unavailable(format!("{server}: {reason}")),
-            other => other,
+    fn at(mut self, server: &str) -> Self {
+        if let Self::Unsupported(reason) | Self::Unavailable(reason) | Self::NotReady(reason) =
+            &mut self
+        {
+            *reason = format!("{server}: {reason}");
         }
+        self
     }
 }
 
@@ -420,6 +437,7 @@ fn classify(error: ConnectError) -> DialError {
         ConnectError::Refused { error: ERR_UNSUP, .. } => {
             DialError::Unsupported("the format level is too low for writer IDs".to_owned())
         }
+        other @ ConnectError::Refused { .. } => DialError::NotReady(other.to_string()),
         other => DialError::Unavailable(other.to_string()),
     }
 }

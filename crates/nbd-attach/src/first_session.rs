@@ -55,11 +55,12 @@ impl Target {
                 Ok(self.dial(Claim::First, None, socket_timeout).await?)
             };
             match attempt.await {
-                Err(Error::Dial(error @ (DialError::Unavailable(_) | DialError::Refused(_))))
-                    if started_at.elapsed() < retry_for =>
+                Err(Error::Dial(error))
+                    if (error.is_unavailable() || matches!(error, DialError::Refused(_)))
+                        && started_at.elapsed() < retry_for =>
                 {
                     // A server that has failed may have lost the disconnect.
-                    must_resume = matches!(error, DialError::Unavailable(_));
+                    must_resume = error.is_unavailable();
                     sleep(LONG_RETRY_DELAY).await;
                 }
                 dialled => return dialled,

@@ -59,7 +59,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::Redirect;
 use axum::routing::get;
 use axum::{Json, Router};
-use nbd_api::ProblemType;
+use nbd_api::{ProblemReason, ProblemType};
 use nbd_service::Readiness;
 use nbd_service::health::probes;
 use nbd_service::telemetry::PrometheusHandle;
@@ -189,7 +189,9 @@ async fn front_page(headers: HeaderMap) -> Redirect {
 }
 
 async fn unknown_path() -> ErrorResponse {
+    // Clients of earlier releases recognize the first two words.
     ErrorResponse::not_found("unknown path: see /docs for the API reference")
+        .because(ProblemReason::UnknownPath)
 }
 
 async fn other_method() -> ErrorResponse {

@@ -166,11 +166,7 @@ impl Entry {
 }
 
 pub(crate) fn exists(api: &Api, name: &str) -> bool {
-    location(api, name).is_some()
-}
-
-pub(crate) fn location(api: &Api, name: &str) -> Option<String> {
-    api.stored::<Repositories>().by_name.get(name).map(|entry| entry.access.location.clone())
+    api.stored::<Repositories>().by_name.contains_key(name)
 }
 
 /// Opens a repository, and checks its ID. The error is not for projects.

@@ -2,12 +2,12 @@
 
 use std::fmt::Debug;
 
-use nbd_api::Page;
+use nbd_api::{Page, ProblemReason};
 use nbd_api_client::requests::List;
 use nbd_api_client::{Client, Error, ListScope, Reply, Request, Server};
 use serde::de::DeserializeOwned;
 
-use super::failure::{Failure, FailureKind};
+use super::failure::{Failure, FailureCause, FailureKind};
 
 /// The control API of a cluster. A plain [`Client`] is one, and a wrapper can add hints to errors.
 pub trait ControlApi: Debug + Send + Sync {
@@ -56,6 +56,11 @@ impl dyn ControlApi + '_ {
         request: &Request<T>,
         send: impl FnOnce(&Client) -> Result<U, Error>,
     ) -> Result<U, Failure> {
-        self.client().and_then(send).map_err(|error| self.describe(&error, request.url().subject()))
+        self.client().and_then(send).map_err(|error| self.failure(&error, request.url().subject()))
+    }
+
+    pub(super) fn failure(&self, error: &Error, subject: Option<&str>) -> Failure {
+        let is_held = error.problem_reason() == Some(ProblemReason::WriterHolds);
+        self.describe(error, subject).caused_by(is_held.then_some(FailureCause::WriterHolds))
     }
 }

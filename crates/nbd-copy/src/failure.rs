@@ -4,6 +4,9 @@ use std::fmt;
 
 use nbd_api::{Problem, ProblemType};
 use nbd_api_client::{Error, invalid_fields};
+use nbd_backup::store::StoreError;
+use nbd_client::ConnectError;
+use nbd_model::writer::WriterRefusal;
 use nbd_tls::Reason;
 
 use crate::human::{self, one_line};
@@ -15,6 +18,41 @@ pub struct Failure {
     message: String,
     /// Further lines: details and hints.
     notes: Vec<String>,
+    cause: Option<FailureCause>,
+}
+
+/// The causes that callers must tell from the other failures of their kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailureCause {
+    /// The store of the repository has failed. The message can name its location and its servers.
+    Store,
+    /// The copy's writer is no longer the volume's last one.
+    RightLost,
+    /// A single writer without a connection holds the volume. The message advises a fence.
+    WriterHolds,
+}
+
+impl FailureCause {
+    pub(super) fn of_attach(error: &ConnectError) -> Option<Self> {
+        let ConnectError::Refused { message, .. } = error else { return None };
+        match WriterRefusal::of(message)? {
+            WriterRefusal::TakenOver | WriterRefusal::RightLost => Some(Self::RightLost),
+            WriterRefusal::OtherWriter { silent } => silent.map(|_| Self::WriterHolds),
+            WriterRefusal::NoFollowers => None,
+        }
+    }
+
+    fn of(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+        if error.is::<StoreError>()
+            || matches!(error.downcast_ref(), Some(nbd_backup::Error::Store(_)))
+        {
+            return Some(Self::Store);
+        }
+        match error.downcast_ref::<Failure>() {
+            Some(failure) => failure.cause,
+            None => Self::of_attach(error.downcast_ref()?),
+        }
+    }
 }
 
 /// What a caller can do about a failure.
@@ -36,7 +74,7 @@ pub enum FailureKind {
 
 impl Failure {
     pub fn new(kind: FailureKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), notes: Vec::new() }
+        Self { kind, message: message.into(), notes: Vec::new(), cause: None }
     }
 
     pub(super) fn invalid(message: impl Into<String>) -> Self {
@@ -56,7 +94,15 @@ impl Failure {
             }
             previous = text;
         }
-        Self::new(kind, message)
+        Self::new(kind, message).caused_by(error.chain().find_map(FailureCause::of))
+    }
+
+    pub(super) fn caused_by(self, cause: Option<FailureCause>) -> Self {
+        Self { cause, ..self }
+    }
+
+    pub const fn cause(&self) -> Option<FailureCause> {
+        self.cause
     }
 
     pub const fn kind(&self) -> FailureKind {

@@ -202,7 +202,7 @@ impl ManagedCluster {
                 }
                 // The control API of an earlier release lacks the route.
                 Err(error) if error.is_not_found() => Ok(None),
-                Err(error) => Err(api.describe(&error, request.url().subject())),
+                Err(error) => Err(api.failure(&error, request.url().subject())),
             }
         })
         .await

@@ -87,7 +87,7 @@ pub use self::api::ControlApi;
 pub use self::backup_choice::{At, BackupChoice};
 pub use self::backup_image::{BackupImage, Zeroed};
 pub use self::endpoint::{LocalSource, Region};
-pub use self::failure::{Failure, FailureKind};
+pub use self::failure::{Failure, FailureCause, FailureKind};
 pub use self::fill::says_unfinished;
 pub use self::managed::{ManagedCluster, export_name};
 pub use self::options::CopyOptions;

@@ -19,8 +19,8 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::endpoint::Region;
-use super::failure::Failure;
 use super::failure::FailureKind::{self, Conflict, NotAllowed, NotFound, Other, Unavailable};
+use super::failure::{Failure, FailureCause};
 use super::progress::Progress;
 use super::rate::RateLimit;
 use super::servers::NbdServers;
@@ -626,7 +626,7 @@ fn attach_error(config: &RemoteConfig, error: ConnectError) -> anyhow::Error {
         ConnectError::Refused { error: option_reply::ERR_POLICY, .. }
             if config.export.as_str().starts_with(&format!("{name}@single:")) =>
         {
-            return refused(Conflict).into();
+            return refused(Conflict).caused_by(FailureCause::of_attach(&error)).into();
         }
         ConnectError::Handshake(ClientHandshakeError::TlsRefused { .. }) => {
             let hint = "start the server with --tls, or use neither nbds:// nor a TLS directory";

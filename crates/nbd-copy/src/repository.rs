@@ -10,8 +10,8 @@ use nbd_backup::store::{StoreError, StoreErrorKind};
 use nbd_backup::{CheckReport, Error, Leases, PruneOptions, PruneReport, Repository, VolumeId};
 use tokio::sync::Notify;
 
-use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, Invalid, NotAllowed, NotFound, Other, Unavailable};
+use super::failure::{Failure, FailureCause};
 use super::progress::{Call, Progress};
 use crate::human;
 
@@ -163,7 +163,7 @@ impl From<StoreError> for Failure {
             | StoreErrorKind::Full
             | StoreErrorKind::Other => Other,
         };
-        Self::new(kind, error.to_string())
+        Self::new(kind, error.to_string()).caused_by(Some(FailureCause::Store))
     }
 }
 

@@ -159,7 +159,7 @@ impl VolumeRef {
             Ok(Some(now)) if now.branch != self.branch => gone(Conflict, "rolled back"),
             Ok(Some(_)) => Ok(()),
             Ok(None) => gone(NotFound, "deleted"),
-            Err(error) => Err(ConfirmError::Unavailable(api.describe(&error, Some(name)))),
+            Err(error) => Err(ConfirmError::Unavailable(api.failure(&error, Some(name)))),
         }
     }
 }
@@ -220,9 +220,9 @@ async fn find_volume(
             (format!("the control API at {} belongs to another cluster", api.server()), true)
         }
         Ok(None) => return Ok(Existence::Missing(missing(name))),
-        Err(error) if is_shard_down(&error) => return Err(api.describe(&error, Some(name))),
+        Err(error) if is_shard_down(&error) => return Err(api.failure(&error, Some(name))),
         Err(error) => {
-            let failure = api.describe(&error, Some(name));
+            let failure = api.failure(&error, Some(name));
             // A control API that refuses the token exists, so `--create` can create volumes.
             (failure.to_string(), failure.kind() == NotAllowed)
         }

@@ -11,8 +11,8 @@ use nbd_api_client::{Client, requests};
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_SIZE_MULTIPLE};
 
 use crate::endpoint::Endpoint;
-use crate::failure::Failure;
 use crate::failure::FailureKind::Conflict;
+use crate::failure::{Failure, FailureCause};
 use crate::managed::{ManagedCluster, export_name};
 use crate::remote::{Remote, RemoteConfig, if_readable};
 use crate::{ControlApi, human, standby};
@@ -41,7 +41,7 @@ pub(super) fn holder(id: &str) -> String {
 
 /// Whether the NBD server has refused a writer, because it is not the volume's last one.
 pub(super) fn has_lost_right(failure: &Failure) -> bool {
-    failure.kind() == Conflict && failure.to_string().contains("has lost its right to write")
+    failure.kind() == Conflict && failure.cause() == Some(FailureCause::RightLost)
 }
 
 impl<'a> Writer<'a> {
@@ -122,7 +122,7 @@ impl<'a> Writer<'a> {
                     .resize_step(&name, &request, Some(&holder), branch.as_deref())?
                     .value()?)
             };
-            api.client().and_then(send).map_err(|error| api.describe(&error, Some(&name)))
+            api.client().and_then(send).map_err(|error| api.failure(&error, Some(&name)))
         };
         self.cluster.retry(patience, step).await
     }

@@ -2,13 +2,13 @@
 //!
 //! Kubernetes takes `NOT_FOUND` as final, so only the cluster's own word leads to that code.
 
-use nbd_api::ProblemType;
+use nbd_api::{ProblemReason, ProblemType};
 use nbd_attach::DialError;
-use nbd_model::writer::SINGLE_WRITER_START;
+use nbd_model::writer::WriterRefusal;
 use tonic::{Code, Status};
 
 pub(crate) fn of_api(error: nbd_api_client::Error) -> Status {
-    if error.problem().is_some_and(|it| it.detail.starts_with("unknown path")) {
+    if error.problem_reason() == Some(ProblemReason::UnknownPath) {
         return Status::unavailable("the control API does not know this request: upgrade it");
     }
     let code = match error.problem_type() {
@@ -34,9 +34,14 @@ pub(crate) fn of_mount(volume: &str) -> impl Fn(nbd_mount::Error) -> Status {
     use nbd_mount::Error;
     move |error| {
         // The cluster's own advice is meant for users of `nbdctl attach`.
-        if let Some(detail) = error.refusal().and_then(|it| it.strip_prefix(SINGLE_WRITER_START)) {
-            let advice = match detail.split_once(';') {
-                Some((absence, _)) => format!("{absence}; its right ends after the writer timeout"),
+        if let Some(WriterRefusal::OtherWriter { silent }) =
+            error.refusal().and_then(WriterRefusal::of)
+        {
+            let advice = match silent {
+                Some(holder) => format!(
+                    "{holder} does not answer, but may return; its right ends after the writer \
+                     timeout"
+                ),
                 None => "stop the pod that uses the claim there; `kubectl describe pvc` names the \
                          pod, and `nbdctl session list` the machine"
                     .to_owned(),
@@ -49,7 +54,7 @@ pub(crate) fn of_mount(volume: &str) -> impl Fn(nbd_mount::Error) -> Status {
             Error::Attach(Attach::Dial(DialError::NoVolume)) => Code::NotFound,
             Error::NoManager
             | Error::Attach(
-                Attach::Dial(DialError::Unavailable(_))
+                Attach::Dial(DialError::Unavailable(_) | DialError::NotReady(_))
                 | Attach::Disconnected(_)
                 | Attach::Handover(_),
             ) => Code::Unavailable,
@@ -66,6 +71,7 @@ pub(crate) fn of_mount(volume: &str) -> impl Fn(nbd_mount::Error) -> Status {
 #[cfg(test)]
 mod tests {
     use nbd_api_client::{Client, requests};
+    use nbd_model::writer::SINGLE_WRITER_START;
     use nbd_testkit::{ScriptedReply as Reply, ScriptedServer};
 
     use super::*;

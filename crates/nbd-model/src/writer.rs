@@ -7,7 +7,10 @@ use std::fmt;
 use std::num::NonZeroU128;
 use std::str::FromStr;
 
-pub use self::export::{NO_FOLLOWERS, Place, SINGLE_WRITER_START, TAKEN_OVER, WriterMode};
+pub use self::export::{
+    NO_FOLLOWERS, Place, RIGHT_LOST, SINGLE_WRITER_START, TAKEN_OVER, WriterMode, WriterRefusal,
+    held_by,
+};
 pub use self::queue::{WRITERS_MAX, WriterQueue};
 use crate::ids::SessionId;
 use crate::input::Input;

@@ -150,7 +150,7 @@ impl Mounter {
     pub fn answers(&self, volume: &str) -> bool {
         let size = self.new_target(volume, true).and_then(|it| Ok(block_on(it.size())??));
         let is_down =
-            matches!(size, Err(Error::Attach(nbd_attach::Error::Dial(DialError::Unavailable(_)))));
+            matches!(&size, Err(Error::Attach(nbd_attach::Error::Dial(it))) if it.is_unavailable());
         !is_down && self.machine.has_manager() == Some(true)
     }
 

@@ -82,11 +82,14 @@ pub enum Error {
 impl Error {
     /// Whether the call waits for a server, for the device manager, or for another writer to leave.
     pub const fn is_temporary(&self) -> bool {
-        use DialError::{Refused, Unavailable};
+        use DialError::{NotReady, Refused, Unavailable};
         use nbd_attach::Error::{Busy, Dial, NoManager};
         matches!(
             self,
-            Self::NoManager | Self::Attach(NoManager | Busy(_) | Dial(Refused(_) | Unavailable(_)))
+            Self::NoManager
+                | Self::Attach(
+                    NoManager | Busy(_) | Dial(Refused(_) | Unavailable(_) | NotReady(_))
+                )
         )
     }
 

@@ -8,8 +8,8 @@ use axum::response::Response;
 use nbd_access::Permission;
 use nbd_api::copies::MIRROR_WRITER_PREFIX;
 use nbd_api::{
-    CopyKind, CreateVolume, PREFIX, ProblemType, ResizeVolume, TraceVolume, Traced, UpdateVolume,
-    Volume, VolumeDetails,
+    CopyKind, CreateVolume, PREFIX, ProblemReason, ProblemType, ResizeVolume, TraceVolume, Traced,
+    UpdateVolume, Volume, VolumeDetails,
 };
 use nbd_model::limits::DESCRIPTION_BYTES_MAX;
 use nbd_model::{EventKind, LimitsChange, ShardId};
@@ -162,7 +162,8 @@ async fn set_limits(
         v1::LimitVolumeRequest { target: None, volume, iops, bandwidth, now_ms, by_project };
     let reply = api.cluster.limit_volume(shard, deadline.left(), request).await?;
     if !reply.refusal.is_empty() {
-        return Err(ErrorResponse::new(ProblemType::Forbidden, reply.refusal));
+        let refusal = ErrorResponse::new(ProblemType::Forbidden, reply.refusal);
+        return Err(refusal.because(ProblemReason::AdminLimit));
     }
     Ok(reply.volume)
 }

@@ -18,7 +18,7 @@ use nbd_api::operation::{Progress, ProgressUnit};
 use nbd_api_client::requests;
 use nbd_backup::Repository;
 use nbd_copy::restore::{Journal, Milestone, Target, run_one};
-use nbd_copy::{Failure, FailureKind, ManagedCluster};
+use nbd_copy::{Failure, FailureCause, FailureKind, ManagedCluster};
 use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 use tokio::time::{sleep, timeout};
@@ -187,7 +187,7 @@ async fn attempt(
         Ok(record.open().find(|it| it.id == restore.id).and_then(|it| it.stage.clone()))
     };
     let restore = Restore { stage: api.change_stored(stage).await?, ..restore.clone() };
-    let location = repositories::location(api, &restore.repository).unwrap_or_default();
+
     let opened = repositories::open(api, &restore.repository).await;
     let repository =
         opened.map_err(|it| Setback { is_of_repository: true, ..Setback::from(it) })?;
@@ -197,8 +197,7 @@ async fn attempt(
     let copied = api.copies.run(copy(repository, restore, journal, cluster)).await;
     copied.map_err(|failure| {
         let (cause, is_outage) = (failure.to_string(), failure.kind() == FailureKind::Unavailable);
-        // Each error of a store names its location.
-        let is_of_repository = cause.contains(&nbd_copy::human::one_line(&location));
+        let is_of_repository = failure.cause() == Some(FailureCause::Store);
         Setback { cause, is_outage, is_of_repository }
     })
 }

@@ -1,6 +1,6 @@
 //! The errors of requests, as problem details (RFC 9457).
 
-use nbd_api::{FieldProblem, Problem, ProblemType};
+use nbd_api::{FieldProblem, Problem, ProblemReason, ProblemType};
 use nbd_model::ShardId;
 use nbd_service::ByteSize;
 
@@ -27,7 +27,19 @@ impl ErrorResponse {
         }
         let detail = shortened(&detail.into(), DETAIL_CHARS_MAX);
         let (status, title) = code_and_title(kind);
-        Self(Box::new(Problem { kind, title: title.to_owned(), status, detail, errors }))
+        Self(Box::new(Problem {
+            kind,
+            title: title.to_owned(),
+            status,
+            detail,
+            errors,
+            reason: None,
+        }))
+    }
+
+    pub(crate) fn because(mut self, reason: ProblemReason) -> Self {
+        self.0.reason = Some(reason);
+        self
     }
 
     /// A 422 response for one invalid value.
@@ -57,7 +69,7 @@ impl ErrorResponse {
         if self.0.kind == ProblemType::VolumeAttached {
             self.0.errors.clear();
             // A disconnected writer cannot be detached, and its refusal names another remedy.
-            if !self.0.detail.contains("volume fence") {
+            if self.0.reason != Some(ProblemReason::WriterHolds) {
                 self.0.detail += ": detach them first";
             }
         }
@@ -109,14 +121,15 @@ impl From<CallError> for ErrorResponse {
                 Conflict::VolumeExists | Conflict::Redirected(_) => ProblemType::VolumeExists,
                 Conflict::KeyReused => ProblemType::KeyReused,
                 Conflict::Attached(sessions) => {
-                    let s = if sessions == 1 { "" } else { "s" };
-                    let detail = match sessions {
+                    let (kind, force) = (ProblemType::VolumeAttached, "true ends the sessions");
+                    if sessions == 0 {
                         // The leader names the single writer that holds the volume.
-                        0 => detail,
-                        _ => format!("the volume has {sessions} session{s} of clients"),
-                    };
-                    let force = "true ends the sessions";
-                    return Self::forcible(ProblemType::VolumeAttached, detail, "force", force);
+                        let held = Self::forcible(kind, detail, "force", force);
+                        return held.because(ProblemReason::WriterHolds);
+                    }
+                    let s = if sessions == 1 { "" } else { "s" };
+                    let detail = format!("the volume has {sessions} session{s} of clients");
+                    return Self::forcible(kind, detail, "force", force);
                 }
                 Conflict::Shrinks(size) => {
                     let size = ByteSize::new(size);
@@ -234,11 +247,11 @@ mod tests {
 
     #[test]
     fn only_attached_clients_get_the_advice_to_detach() {
-        let detail = |text: &str| {
-            ErrorResponse::new(ProblemType::VolumeAttached, text).without_force().0.detail
+        let detail = |sessions| {
+            let (message, conflict) = ("any words".to_owned(), Conflict::Attached(sessions));
+            ErrorResponse::from(CallError::Conflict { message, conflict }).without_force().0.detail
         };
-        assert_eq!(detail("2 sessions of clients"), "2 sessions of clients: detach them first");
-        let held = "end its right with `nbdctl volume fence`";
-        assert_eq!(detail(held), held);
+        assert_eq!(detail(2), "the volume has 2 sessions of clients: detach them first");
+        assert_eq!(detail(0), "any words");
     }
 }

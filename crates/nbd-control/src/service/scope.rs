@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use nbd_access::{Principal, Project};
-use nbd_api::ProblemType;
+use nbd_api::{ProblemReason, ProblemType};
 
 use super::problem::ErrorResponse;
 use super::state::Api;
@@ -70,5 +70,5 @@ impl Deref for Scope {
 
 pub(crate) fn restricted(project: &Project, advice: &str) -> ErrorResponse {
     let detail = format!("the token is only for the project {project}: {advice}");
-    ErrorResponse::new(ProblemType::Forbidden, detail)
+    ErrorResponse::new(ProblemType::Forbidden, detail).because(ProblemReason::OutsideProject)
 }

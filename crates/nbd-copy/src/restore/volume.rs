@@ -20,8 +20,8 @@ use super::marked::{Content, own_schedule, unfinished_description};
 use super::refill::{Refill, TEMPORARY};
 use super::saved::{Image, SavedVolume, is_copy_record};
 use super::{Journal, Milestone, Options, UNFINISHED};
-use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, Unavailable};
+use crate::failure::{Failure, FailureCause};
 use crate::fill::{self, Rival};
 use crate::managed::ManagedCluster;
 use crate::progress::Progress;
@@ -104,8 +104,9 @@ pub(super) fn still_attached() -> Failure {
 
 /// Passes on why the cluster protects a volume. Its hints name flags that a restore lacks.
 pub(super) fn not_replaced(refusal: Failure) -> Failure {
+    let names_fence = refusal.cause() == Some(FailureCause::WriterHolds);
     let message = format!("the volume was not replaced: {}", refusal.without_notes());
-    let names_fence = message.contains("volume fence");
+
     let failure = Failure::new(Conflict, message);
     if names_fence { failure } else { failure.hint(FENCE_HINT) }
 }

@@ -11,7 +11,7 @@
 //!   client has received the answer, and has sent `NBD_OPT_GO` afterwards.
 //! - In any case, the front end checks after the look-up that the client has not closed the socket.
 
-use nbd_model::writer::{NO_FOLLOWERS, Place, SINGLE_WRITER_START, TAKEN_OVER};
+use nbd_model::writer::{NO_FOLLOWERS, Place, RIGHT_LOST, TAKEN_OVER, held_by};
 use nbd_model::{
     Access, FormatLevel, Rejection, SessionId, VolumeId, WriterClaim, WriterMode,
     encode_open_reader, encode_open_writer, encode_queue_writer,
@@ -32,11 +32,6 @@ const SINGLE_WRITER: ExportRefusal = ExportRefusal::Forbidden(
 
 const SHARED_WRITERS: ExportRefusal = ExportRefusal::Forbidden(
     "other clients have this volume attached for writing: `nbdctl session list` shows them",
-);
-
-const RIGHT_LOST: ExportRefusal = ExportRefusal::Forbidden(
-    "this writer has lost its right to write, and its cached data may be stale: detach the device, \
-     and attach it again",
 );
 
 pub(super) const RIGHT_CHANGED: ExportRefusal =
@@ -191,10 +186,7 @@ async fn refusal(request: &OpenRequest<'_>, rejection: Rejection) -> ExportRefus
         Rejection::LimitReached if is_incoming => QUEUE_FULL,
         // No list of sessions shows a writer without a connection, and nobody can detach it.
         Rejection::Attached => match shard.writer(volume).await.map(|it| it.absent_holder) {
-            Ok(Some(holder)) => ExportRefusal::Held(format!(
-                "{SINGLE_WRITER_START}{holder} does not answer, but may return; attach VOLUME@ro, \
-                 or end its right with `nbdctl volume fence VOLUME`"
-            )),
+            Ok(Some(holder)) => ExportRefusal::Held(held_by(&holder)),
             _ => SINGLE_WRITER,
         },
         Rejection::SharedWriters => SHARED_WRITERS,
@@ -203,7 +195,7 @@ async fn refusal(request: &OpenRequest<'_>, rejection: Rejection) -> ExportRefus
         Rejection::Unfinished => UNFINISHED,
         Rejection::RightLost => match standing(shard, &target, Some(volume)).await {
             Ok(Standing { place: Place::TakenOver, .. }) => ExportRefusal::Forbidden(TAKEN_OVER),
-            _ => RIGHT_LOST,
+            _ => ExportRefusal::Forbidden(RIGHT_LOST),
         },
         Rejection::RightChanged | Rejection::UnknownSession => RIGHT_CHANGED,
         Rejection::UnknownVolume => ExportRefusal::Unknown,

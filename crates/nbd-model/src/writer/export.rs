@@ -11,9 +11,57 @@ pub const SINGLE_WRITER_START: &str = "another client is the only writer of this
 pub const TAKEN_OVER: &str = "this writer has lost its right to write, because another host has \
     taken over the volume: detach it";
 
+/// The refusal of a writer that resumes after a fence, a rollback or another writer.
+pub const RIGHT_LOST: &str = "this writer has lost its right to write, and its cached data may be \
+    stale: detach the device, and attach it again";
+
 /// The refusal of an incoming writer whose predecessor is not migratable.
 pub const NO_FOLLOWERS: &str = "the writer of this volume lets no other host follow it: attach \
     that writer with --migratable";
+
+/// Follows the name of a writer that holds the volume without a connection.
+const IS_SILENT: &str = " does not answer, but may return; ";
+
+/// Why a server has refused a writer. NBD can carry this only as text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriterRefusal<'a> {
+    /// A single writer keeps this one out.
+    OtherWriter {
+        /// The other writer, if it has no connection.
+        silent: Option<&'a str>,
+    },
+    /// See [`TAKEN_OVER`].
+    TakenOver,
+    /// See [`RIGHT_LOST`].
+    RightLost,
+    /// See [`NO_FOLLOWERS`].
+    NoFollowers,
+}
+
+impl<'a> WriterRefusal<'a> {
+    /// Recognizes the message of `NBD_REP_ERR_POLICY`.
+    #[must_use]
+    pub fn of(message: &'a str) -> Option<Self> {
+        match message {
+            TAKEN_OVER => Some(Self::TakenOver),
+            RIGHT_LOST => Some(Self::RightLost),
+            NO_FOLLOWERS => Some(Self::NoFollowers),
+            _ => {
+                let rest = message.strip_prefix(SINGLE_WRITER_START)?;
+                Some(Self::OtherWriter { silent: rest.rsplit_once(IS_SILENT).map(|it| it.0) })
+            }
+        }
+    }
+}
+
+/// The refusal of a writer that `holder` keeps out, although that has no connection.
+#[must_use]
+pub fn held_by(holder: &str) -> String {
+    format!(
+        "{SINGLE_WRITER_START}{holder}{IS_SILENT}attach VOLUME@ro, or end its right with `nbdctl \
+         volume fence VOLUME`"
+    )
+}
 
 /// What follows the writer ID in an export name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

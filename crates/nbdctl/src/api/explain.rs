@@ -3,7 +3,7 @@
 use std::io;
 
 use nbd_api::command::Command;
-use nbd_api::{FieldProblem, IDEMPOTENCY_KEY, Problem, ProblemType};
+use nbd_api::{FieldProblem, IDEMPOTENCY_KEY, Problem, ProblemReason, ProblemType};
 use nbd_api_client::{
     Error, ErrorResponse, TokenError, TransportError, Unreadable, invalid_fields,
 };
@@ -79,15 +79,16 @@ fn explain_problem(
         (ProblemType::NotFound, _) if SnapshotName::parse(name).is_some() => {
             failure.hint("`nbdctl snapshot --help` lists the commands that take VOLUME@NAME")
         }
-        (ProblemType::NotFound, _) if problem.detail.starts_with("unknown path") => {
+        (ProblemType::NotFound, _) if problem.reason() == Some(ProblemReason::UnknownPath) => {
             failure.hint(VERSION_HINT)
         }
         (ProblemType::Unauthorized, _) => failure.hint(token_hint(settings)),
         // The server says what a project can do instead. Another role would not help.
         (ProblemType::Forbidden, _)
-            if ["only for the project", "ask that admin"]
-                .iter()
-                .any(|advice| problem.detail.contains(advice)) =>
+            if matches!(
+                problem.reason(),
+                Some(ProblemReason::OutsideProject | ProblemReason::AdminLimit)
+            ) =>
         {
             failure
         }

@@ -24,7 +24,7 @@ use nbd_attach::{
 };
 use nbd_copy::volume_ref::{self, Existence, NBD_HINT, VolumeRef};
 use nbd_copy::{ControlApi, NbdServers};
-use nbd_model::writer::SINGLE_WRITER_START;
+use nbd_model::writer::WriterRefusal;
 use nbd_proto::ExportName;
 use nbd_service::{ByteSize, HumanDuration};
 
@@ -387,16 +387,16 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let with_code = |code| Self::new(code, error.to_string());
         match &error {
-            Error::Dial(DialError::Refused(why)) if why.starts_with(SINGLE_WRITER_START) => {
+            Error::Dial(dial)
+                if matches!(dial.writer_refusal(), Some(WriterRefusal::OtherWriter { .. })) =>
+            {
                 with_code(CONFLICT)
                     .hint("`nbdctl session list` shows the clients")
                     .hint("--retry-for 75s waits until a dead writer has lost the volume")
                     .hint("`nbdctl volume fence` takes the volume from its single writer at once")
             }
             // A server has answered, so the address is right.
-            Error::Dial(DialError::Unavailable(why)) if why.contains("the server refused") => {
-                with_code(UNAVAILABLE)
-            }
+            Error::Dial(DialError::NotReady(_)) => with_code(UNAVAILABLE),
             Error::Dial(DialError::Unavailable(_)) => with_code(UNAVAILABLE).hint(NBD_HINT),
             Error::Dial(DialError::Unsupported(_)) => {
                 with_code(CONFLICT).hint("upgrade all services, and run `nbdctl cluster upgrade`")

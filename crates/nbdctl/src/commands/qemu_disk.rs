@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use nbd_attach::{DialError, Error, Migration, Target, WriterId};
 use nbd_copy::volume_ref;
-use nbd_model::writer::NO_FOLLOWERS;
+use nbd_model::writer::WriterRefusal;
 use nbd_proto::ExportName;
 use nbd_service::{HostPort, HumanDuration, stderr};
 
@@ -141,7 +141,7 @@ pub(super) fn export_name(target: &Target) -> String {
 
 pub(super) fn register(target: &Target, retry_for: Duration) -> Result<(), Failure> {
     block_on(target.register_writer(retry_for))?.map_err(|error| match &error {
-        Error::Dial(DialError::Refused(why)) if why == NO_FOLLOWERS => {
+        Error::Dial(dial) if dial.writer_refusal() == Some(WriterRefusal::NoFollowers) => {
             Failure::new(CONFLICT, error.to_string())
                 .hint("restart the virtual machine once with `nbdctl qemu-disk --migratable`")
         }

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use nbd_model::writer::SINGLE_WRITER_START;
+use nbd_model::writer::WriterRefusal;
 use nbd_net::{Connector, set_options};
 use nbd_proto::limits::{BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, REQUEST_PAYLOAD_BYTES_MAX};
 use nbd_proto::option::InfoRequests;
@@ -139,7 +139,10 @@ async fn negotiate(
             // A server must send nothing more before the first request.
             Some(ClientEvent::Attached(attached)) if input.is_empty() => return Ok(attached),
             Some(ClientEvent::Refused { message, .. })
-                if message.starts_with(SINGLE_WRITER_START) =>
+                if matches!(
+                    WriterRefusal::of(&message),
+                    Some(WriterRefusal::OtherWriter { .. })
+                ) =>
             {
                 return Err(BackendError::SingleWriter(message));
             }
