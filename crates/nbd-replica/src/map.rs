@@ -2,7 +2,7 @@
 //!
 //! - [`start`], [`joining`]: the map with which a node starts, with a file or with `--join`.
 //! - [`machine`]: the zone and the address that its machine gives a node.
-//! - [`editor`]: changes the map at the leader of shard 0, which [`leader_link`] finds.
+//! - [`editor`]: changes the map at the leader of shard 0, which [`leader_call`] finds.
 //! - [`census`]: asks all shards for their members.
 //! - [`service`]: the gRPC service `Map`. [`admission`] decides which nodes may register.
 //! - [`registration`]: keeps this node's own entry current.
@@ -15,7 +15,7 @@ mod census;
 mod controls;
 mod editor;
 pub(crate) mod joining;
-mod leader_link;
+mod leader_call;
 pub(crate) mod machine;
 mod quotas;
 mod recoveries;
@@ -31,6 +31,7 @@ use nbd_rpc::v1::Conflict;
 use tonic::Status;
 
 pub(crate) use self::editor::MapEditor;
+pub(crate) use self::leader_call::forward_to_leader;
 
 /// The refusal of a call that needs the map.
 pub(crate) fn no_map() -> Status {

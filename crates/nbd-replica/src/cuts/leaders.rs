@@ -103,7 +103,7 @@ impl Leaders {
             Call::Ask(_) | Call::LookUp(..) => HEDGE_DELAY,
             Call::Take(..) | Call::Step(_) => CHANGE_HEDGE_DELAY,
         };
-        let reply = self.remote.call(shard, hedge_delay, |mut client| {
+        let reply = self.remote.call_hedged(shard, hedge_delay, |mut client| {
             let request = with_timeout(CALL_TIMEOUT, message.clone());
             async move {
                 Some(client.step_cut(request).await.map(Response::into_inner)).filter(is_final)
@@ -112,7 +112,7 @@ impl Leaders {
         let reply = reply.await?;
         // A detour through a follower would prolong the holds of the next round.
         if let Ok(leader) = reply.leader.parse() {
-            self.remote.prefer(shard, leader);
+            self.remote.prefer(shard, &leader);
         }
         Ok(reply)
     }

@@ -8,6 +8,7 @@ use nbd_model::cluster_map::{MAP_BYTES_MAX, MAP_SHARDS_MAX, NODES_MAX, REPLACE_A
 use nbd_model::command::encode_set_map;
 use nbd_model::{ClusterMap, FormatLevel, Outcome, ShardCopies, Term};
 use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::group::peers::Addresses;
 use nbd_rpc::v1::{self, NotBegun};
 use nbd_rpc::{CallRefusal, not_begun};
 use nbd_service::LiveCluster;
@@ -17,10 +18,11 @@ use tonic::{Response, Status};
 use tracing::info;
 
 use super::census::Census;
-use super::leader_link::LeaderLink;
+use super::leader_call::call_leader;
 use super::no_map;
 use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
+use crate::other_shards::ShardCaller;
 use crate::registry::Replicas;
 
 /// More splits than any lost entries can have ordered.
@@ -35,7 +37,7 @@ pub(crate) struct MapEditor {
     /// Tells this process from another one with the same name.
     pub(super) instance: u64,
     pub(super) replicas: Replicas,
-    link: LeaderLink,
+    caller: Arc<ShardCaller>,
     /// The last term in which this leader has asked all nodes for their maps. Held during a change.
     asked_in: Arc<Mutex<Option<Term>>>,
 }
@@ -45,7 +47,10 @@ impl MapEditor {
         Self {
             follower: MapFollower::new(live.clone(), identity.cluster.clone())
                 .of_node(identity.to_wire(None)),
-            link: LeaderLink::new(live.clone(), identity.cluster.clone()),
+            caller: Arc::new(ShardCaller::new(
+                identity.cluster.clone(),
+                Addresses::new(live.clone()),
+            )),
             instance: rand::random(),
             asked_in: Arc::default(),
             identity,
@@ -74,7 +79,7 @@ impl MapEditor {
         &self,
         call: impl Fn(Channel, v1::ShardAddress) -> F,
     ) -> Result<Response<T>, Status> {
-        self.link.call(self.known_leader(), call).await
+        call_leader(&self.caller, self.known_leader(), call).await
     }
 
     /// Commits the result of `change`, unless the log has that map already. Returns its version.
@@ -137,6 +142,15 @@ impl MapEditor {
 
     pub(super) fn has_level(&self, level: FormatLevel) -> bool {
         self.replicas.reader(FIRST_SHARD).is_some_and(|reader| reader.format_level() >= level)
+    }
+
+    /// Refuses a call below `level`. `what` names the feature, with its verb: "quotas need".
+    pub(super) fn require_level(&self, level: FormatLevel, what: &str) -> Result<(), Status> {
+        if self.has_level(level) {
+            return Ok(());
+        }
+        let text = format!("{what} format level {level}: run `nbdctl cluster upgrade`");
+        Err(nbd_rpc::conflicting(v1::Conflict::UpgradeRequired, text))
     }
 
     /// Whether the local replica of shard 0 gets each new map.

@@ -7,16 +7,18 @@ use std::sync::Arc;
 use nbd_log::io::Disk;
 use nbd_map::{Found, Join, JoinError};
 use nbd_model::NodeName;
+use nbd_replica_core::group::peers::Addresses;
 use nbd_rpc::{OwnRole, v1};
 use nbd_service::tasks::BoxFuture;
 use nbd_service::tls::Tls;
 use nbd_service::{ClusterConfig, HostPort, LiveCluster, NodeAddresses, NodeConfig};
 
-use super::leader_link::LeaderLink;
+use super::leader_call::call_leader;
 use super::machine::fallback_host;
 use super::registration::{insist, register, request};
 use super::start::Stored;
 use crate::members::formation::NodeIdentity;
+use crate::other_shards::ShardCaller;
 use crate::{Config, InvalidConfig, StartError, Tuning};
 
 /// How a node joins a cluster.
@@ -110,8 +112,9 @@ async fn check(config: &Config, directory: u128) -> Result<(), StartError> {
         level_max: config.level_max,
     };
     let request = v1::RegisterRequest { check_only: true, ..request(&identity, &config.flags()) };
-    let link = LeaderLink::new(config.live.clone(), identity.cluster);
-    insist(|| link.call(None, |channel, to| register(channel, to, request.clone()))).await?;
+    let caller = ShardCaller::new(identity.cluster, Addresses::new(config.live.clone()));
+    insist(|| call_leader(&caller, None, |channel, to| register(channel, to, request.clone())))
+        .await?;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use nbd_access::Project;
 use nbd_model::quota::{QUOTAS_MAX, Quota};
 use nbd_model::{ClusterMap, FormatLevel};
-use nbd_rpc::{conflict, v1};
+use nbd_rpc::v1;
 use tonic::Status;
 
 use super::MapEditor;
@@ -13,15 +13,7 @@ impl MapEditor {
     pub(super) async fn set_quota(&self, request: v1::SetQuotaRequest) -> Result<u64, Status> {
         let project = request.project.parse::<Project>();
         project.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        if !self.has_level(FormatLevel::HEALING) {
-            let kind = v1::Conflict::UpgradeRequired.into();
-            let level = FormatLevel::HEALING;
-            let text = format!("quotas need format level {level}: run `nbdctl cluster upgrade`");
-            return Err(conflict(
-                &v1::ConflictDetail { conflict: kind, ..Default::default() },
-                text,
-            ));
-        }
+        self.require_level(FormatLevel::HEALING, "quotas need")?;
         self.update(|map| apply(map, request)).await
     }
 }

@@ -28,7 +28,7 @@ use super::census::Census;
 use super::controls::Controls;
 use super::editor::not_leader;
 use super::restart::orders;
-use super::{MapEditor, no_map};
+use super::{MapEditor, forward_to_leader, no_map};
 use crate::members::formation::registration_from_wire;
 
 /// A shorter time would make each election look like a dead node.
@@ -196,13 +196,7 @@ impl Map for MapService {
         if keep_deleted > Some(KEEP_DELETED_MAX) {
             return Err(Status::invalid_argument("keep-deleted is longer than a year"));
         }
-        if !self.editor.is_local(message.to.as_ref())? {
-            let forward = |channel, to| {
-                let request = v1::SetClusterRequest { to: Some(to), ..message.clone() };
-                async move { MapClient::new(channel).set_cluster(request).await }
-            };
-            return self.editor.call_leader(forward).await;
-        }
+        forward_to_leader!(self.editor, MapClient::set_cluster, message);
         let changed = self.change(placement.is_some_and(Placement::follows_map), |map| {
             if placement == Some(Placement::Manual) && map.placement.follows_map() {
                 return Err(Status::failed_precondition(
@@ -214,12 +208,7 @@ impl Map for MapService {
             map.replace_after = replace_after.unwrap_or(map.replace_after);
             map.keep_deleted = keep_deleted.unwrap_or(map.keep_deleted);
             if let Some(replicas) = replicas {
-                if !self.editor.has_level(FormatLevel::HEALING) {
-                    return Err(Status::failed_precondition(format!(
-                        "the setting replicas needs format level {}: run `nbdctl cluster upgrade`",
-                        FormatLevel::HEALING
-                    )));
-                }
+                self.editor.require_level(FormatLevel::HEALING, "the setting replicas needs")?;
                 map.set_replicas(replicas);
             }
             set_volume_policy(map, &message)
@@ -248,13 +237,7 @@ impl Map for MapService {
             ));
         }
         let message = request.into_inner();
-        if !self.editor.is_local(message.to.as_ref())? {
-            let forward = |channel, to| {
-                let request = v1::SetAccessRequest { to: Some(to), ..message.clone() };
-                async move { MapClient::new(channel).set_access(request).await }
-            };
-            return self.editor.call_leader(forward).await;
-        }
+        forward_to_leader!(self.editor, MapClient::set_access, message);
         let v1::SetAccessRequest {
             expected,
             revision,
@@ -266,11 +249,8 @@ impl Map for MapService {
         let mut is_accepted = false;
         let updated = self.editor.update(|map| {
             let present = map.access.as_ref().map_or(0, |access| access.revision);
-            if present == 0 && !self.editor.has_level(FormatLevel::HEALING) {
-                return Err(Status::failed_precondition(format!(
-                    "the access record needs format level {}: run `nbdctl cluster upgrade`",
-                    FormatLevel::HEALING
-                )));
+            if present == 0 {
+                self.editor.require_level(FormatLevel::HEALING, "the access record needs")?;
             }
             is_accepted = present == expected || present == revision;
             if is_accepted && present != revision {
@@ -288,24 +268,15 @@ impl Map for MapService {
         request: Request<v1::SetRecordRequest>,
     ) -> Result<Response<v1::SetAccessReply>, Status> {
         let message = request.into_inner();
-        if !self.editor.is_local(message.to.as_ref())? {
-            let forward = |channel, to| {
-                let request = v1::SetRecordRequest { to: Some(to), ..message.clone() };
-                async move { MapClient::new(channel).set_record(request).await }
-            };
-            return self.editor.call_leader(forward).await;
-        }
+        forward_to_leader!(self.editor, MapClient::set_record, message);
         let v1::SetRecordRequest { kind, expected, revision, text, .. } = message;
         let kind = RecordKind::from_number(kind).ok_or(CallRefusal::Malformed("unknown record"))?;
         let mut is_accepted = false;
         let updated = self.editor.update(|map| {
             let present = map.records.get(&kind).map_or(0, |record| record.revision);
-            if present == 0 && !self.editor.has_level(FormatLevel::HEALING) {
-                return Err(Status::failed_precondition(format!(
-                    "{} need format level {}: run `nbdctl cluster upgrade`",
-                    kind.as_str(),
-                    FormatLevel::HEALING
-                )));
+            if present == 0 {
+                let what = format!("{} need", kind.as_str());
+                self.editor.require_level(FormatLevel::HEALING, &what)?;
             }
             is_accepted = present == expected || present == revision;
             if is_accepted && present != revision {
@@ -322,13 +293,7 @@ impl Map for MapService {
         request: Request<v1::ReportControlRequest>,
     ) -> Result<Response<v1::ReportControlReply>, Status> {
         let message = request.into_inner();
-        if !self.editor.is_local(message.to.as_ref())? {
-            let forward = |channel, to| {
-                let request = v1::ReportControlRequest { to: Some(to), ..message.clone() };
-                async move { MapClient::new(channel).report_control(request).await }
-            };
-            return self.editor.call_leader(forward).await;
-        }
+        forward_to_leader!(self.editor, MapClient::report_control, message);
         let term = self.editor.leading().ok_or_else(not_leader)?.status().term;
         let reply = self.controls.lock().report(message, term, Instant::now())?;
         let map_version = self.editor.live.map_version();
@@ -340,13 +305,7 @@ impl Map for MapService {
         request: Request<v1::OrderRestartRequest>,
     ) -> Result<Response<v1::MapChanged>, Status> {
         let message = request.into_inner();
-        if !self.editor.is_local(message.to.as_ref())? {
-            let forward = |channel, to| {
-                let request = v1::OrderRestartRequest { to: Some(to), ..message.clone() };
-                async move { MapClient::new(channel).order_restart(request).await }
-            };
-            return self.editor.call_leader(forward).await;
-        }
+        forward_to_leader!(self.editor, MapClient::order_restart, message);
         Ok(Response::new(v1::MapChanged { version: orders::place(&self.editor, message).await? }))
     }
 
@@ -365,13 +324,7 @@ impl Map for MapService {
         request: Request<v1::SetQuotaRequest>,
     ) -> Result<Response<v1::MapChanged>, Status> {
         let message = request.into_inner();
-        if !self.editor.is_local(message.to.as_ref())? {
-            let forward = |channel, to| {
-                let request = v1::SetQuotaRequest { to: Some(to), ..message.clone() };
-                async move { MapClient::new(channel).set_quota(request).await }
-            };
-            return self.editor.call_leader(forward).await;
-        }
+        forward_to_leader!(self.editor, MapClient::set_quota, message);
         Ok(Response::new(v1::MapChanged { version: self.editor.set_quota(message).await? }))
     }
 
@@ -381,13 +334,7 @@ impl Map for MapService {
     ) -> Result<Response<v1::MapChanged>, Status> {
         let message = request.into_inner();
         let (node, zone) = (node_name(&message.node)?, parse_zone(&message.zone)?);
-        if !self.editor.is_local(message.to.as_ref())? {
-            let forward = |channel, to| {
-                let request = v1::SetNodeRequest { to: Some(to), ..message.clone() };
-                async move { MapClient::new(channel).set_node(request).await }
-            };
-            return self.editor.call_leader(forward).await;
-        }
+        forward_to_leader!(self.editor, MapClient::set_node, message);
         let unknown = || Status::not_found(format!("the cluster has no node {node}"));
         let changed = self.change(false, |map| {
             map.nodes.get_mut(&node).ok_or_else(unknown)?.zone = zone;

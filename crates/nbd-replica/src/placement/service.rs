@@ -4,11 +4,12 @@ use nbd_model::{ClusterMap, NodeName, ShardId, Term};
 use nbd_rpc::identity::{directory_to_bytes, node_name};
 use nbd_rpc::v1::planner_client::PlannerClient;
 use nbd_rpc::v1::planner_server::Planner;
-use nbd_rpc::{Credentials, v1, with_timeout};
+use nbd_rpc::{Credentials, v1};
 use tonic::{Request, Response, Status};
 use tracing::info;
 
 use super::{ORDER_TIMEOUT, PlannerService, unknown_node, wire};
+use crate::map::forward_to_leader;
 use crate::members::admin_service::not_leader;
 
 impl Planner for PlannerService {
@@ -42,13 +43,8 @@ impl Planner for PlannerService {
         &self,
         request: Request<v1::GetPlanRequest>,
     ) -> Result<Response<v1::Plan>, Status> {
-        if !self.editor.is_local(request.get_ref().to.as_ref())? {
-            let forward = |channel, to| async move {
-                let request = with_timeout(ORDER_TIMEOUT, v1::GetPlanRequest { to: Some(to) });
-                PlannerClient::new(channel).get_plan(request).await
-            };
-            return self.editor.call_leader(forward).await;
-        }
+        let message = request.into_inner();
+        forward_to_leader!(self.editor, PlannerClient::get_plan, message, ORDER_TIMEOUT);
         let map = self.map()?;
         let (planner, plan) = self.plan(&map).await?;
         Ok(Response::new(wire::plan(&map, &planner, self.now(), &plan)))
@@ -72,14 +68,8 @@ impl Planner for PlannerService {
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::MapChanged>, Status> {
-        let message = request.get_ref();
-        if !self.editor.is_local(message.to.as_ref())? {
-            let forward = |channel, to| async move {
-                let request = v1::RemoveNodeRequest { to: Some(to), ..message.clone() };
-                PlannerClient::new(channel).remove_node(with_timeout(ORDER_TIMEOUT, request)).await
-            };
-            return self.editor.call_leader(forward).await;
-        }
+        let message = request.into_inner();
+        forward_to_leader!(self.editor, PlannerClient::remove_node, message, ORDER_TIMEOUT);
         let version = self.set_leaving(&node_name(&message.node)?, !message.cancel).await?;
         Ok(Response::new(v1::MapChanged { version }))
     }

@@ -11,11 +11,13 @@ use nbd_replica_core::group::peers::Addresses;
 use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::redirect::{answer_of, answers_of, look_up_request, step_request};
 use nbd_rpc::v1::control_client::ControlClient;
-use nbd_rpc::{Channels, KnownCluster, moved_to, reason, v1, with_timeout};
+use nbd_rpc::{KnownCluster, moved_to, v1, with_timeout};
 use nbd_service::LiveCluster;
-use tokio::time::timeout;
+
 use tonic::transport::Channel;
 use tonic::{Response, Status};
+
+use crate::other_shards::{ShardCaller, describe};
 
 /// How long one node may take to answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,30 +41,21 @@ pub(super) enum CallFailed {
 #[derive(Debug)]
 pub(super) struct Leaders {
     own: HostedShard,
-    cluster: KnownCluster,
-    addresses: Addresses,
-    channels: Channels,
+    live: LiveCluster,
+    remote: ShardCaller,
 }
 
 impl Leaders {
     pub(super) fn new(own: HostedShard, cluster: KnownCluster, addresses: Addresses) -> Self {
-        let channels = Channels::new(cluster.security());
-        Self { own, cluster, addresses, channels }
-    }
-
-    fn live(&self) -> &LiveCluster {
-        self.addresses.cluster()
+        let live = addresses.cluster().clone();
+        Self { own, live, remote: ShardCaller::new(cluster, addresses) }
     }
 
     /// The next call goes to the shard of a split, which the map may lack.
     fn learn(&self, answer: &Answer) {
         if let Answer::Moved(origin) = answer {
-            self.live().learn_split(*origin);
+            self.live.learn_split(*origin);
         }
-    }
-
-    fn target(&self, shard: ShardId) -> v1::ShardTarget {
-        v1::ShardTarget { cluster: self.cluster.label(shard), shard: shard.0, ..Default::default() }
     }
 
     /// Tries the configured nodes of `shard` in turn. Each forwards the call to its leader.
@@ -71,21 +64,12 @@ impl Leaders {
         shard: ShardId,
         call: impl Fn(ControlClient<Channel>) -> F,
     ) -> Result<T, CallFailed> {
-        let config = self.live().current();
-        let mut last_error = "none is configured".to_owned();
-        for node in config.replicas(shard) {
-            let Some(addresses) = self.addresses.of(node) else { continue };
-            let Ok(channel) = self.channels.to(Some(node), &addresses.grpc) else { continue };
-            last_error = match timeout(CALL_TIMEOUT, call(ControlClient::new(channel))).await {
-                Ok(Ok(reply)) => return Ok(reply.into_inner()),
-                Ok(Err(status)) => match moved_to(&status) {
-                    Some(origin) => return Err(CallFailed::Moved(origin)),
-                    None => format!("{node}: {}", reason(&status)),
-                },
-                Err(elapsed) => format!("{node}: {elapsed}"),
-            };
-        }
-        Err(CallFailed::Unreachable(last_error))
+        let (nodes, call) = (self.remote.nodes(shard), |it| call(ControlClient::new(it)));
+        let is_moved = |status: &Status| moved_to(status).is_some();
+        let reply = self.remote.call_in_turn(shard, nodes, CALL_TIMEOUT, is_moved, call).await;
+        let reply = reply.map_err(|misses| CallFailed::Unreachable(describe(&misses)))?;
+        let moved = |status| moved_to(&status).map_or(CallFailed::BadAnswer, CallFailed::Moved);
+        reply.map(Response::into_inner).map_err(moved)
     }
 }
 
@@ -93,7 +77,7 @@ impl Shards for Leaders {
     type Error = CallFailed;
 
     fn home_of(&self, name: &str) -> ShardId {
-        self.live().current().shard_map().shard_of(name.as_bytes())
+        self.live.current().shard_map().shard_of(name.as_bytes())
     }
 
     async fn look_up(
@@ -109,7 +93,7 @@ impl Shards for Leaders {
             let answer = |(redirect, holder)| side.answer(shard, &lineage, redirect, holder);
             redirects.iter().zip(holders).map(answer).collect()
         } else {
-            let target = Some(self.target(shard));
+            let target = Some(self.remote.target(shard));
             let message = v1::LookUpNamesRequest { target, ..look_up_request(side, redirects) };
             let reply = self.call(shard, |mut client| {
                 let request = with_timeout(CALL_TIMEOUT, message.clone());
@@ -137,7 +121,7 @@ impl Shards for Leaders {
                 _ => None,
             }
         } else {
-            let target = Some(self.target(shard));
+            let target = Some(self.remote.target(shard));
             let message = v1::StepRedirectRequest { target, ..step_request(step, redirect) };
             let reply = self.call(shard, |mut client| {
                 let request = with_timeout(CALL_TIMEOUT, message.clone());

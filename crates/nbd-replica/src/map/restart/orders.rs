@@ -21,12 +21,7 @@ pub(crate) async fn place(
         request;
     let (machine, stage) = (node_name(&machine)?, RestartStage::Ordered);
     let order = RestartOrder { machine, node, balancer, control, expires_ms, force, stage };
-    if !editor.has_level(FormatLevel::HEALING) {
-        return Err(Status::failed_precondition(format!(
-            "a restart needs format level {}: run `nbdctl cluster upgrade`",
-            FormatLevel::HEALING
-        )));
-    }
+    editor.require_level(FormatLevel::HEALING, "a restart needs")?;
     editor.publish();
     let before = editor.live.map().ok_or_else(no_map)?;
     let mut ended = None;
