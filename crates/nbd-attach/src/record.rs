@@ -19,6 +19,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use nbd_sys::whole_file::{self, Options, Rights};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -187,10 +188,11 @@ impl Locked<'_> {
 }
 
 fn write_record(path: &Path, record: &Record) -> Result<(), Error> {
-    let new = path.with_extension("new");
+    // A device does not survive a power cut, so its record need not either.
+    let options = Options { is_durable: false, ..Options::replacing_alone(Rights::Mode(0o666)) };
     let text = toml::to_string(record).map_err(io::Error::other);
-    let written = text.and_then(|text| fs::write(&new, text));
-    written.and_then(|()| fs::rename(&new, path)).map_err(Error::file(path))
+    text.and_then(|text| whole_file::write(path, text.as_bytes(), options))
+        .map_err(Error::file(path))
 }
 
 /// Reads a small TOML file. `None` if it does not exist.

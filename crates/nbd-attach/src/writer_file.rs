@@ -4,10 +4,11 @@
 //! same disk. So each device gets a new ID, and the file only names the ID that it may replace.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use nbd_sys::whole_file::{self, Options, Rights};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -108,14 +109,8 @@ fn lock(path: &Path) -> io::Result<File> {
 }
 
 fn write(path: &Path, content: &Content) -> io::Result<()> {
-    let path = std::path::absolute(path)?;
-    let directory = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
-    let mut file = tempfile::NamedTempFile::new_in(directory)?;
-    file.write_all(toml::to_string(content).map_err(io::Error::other)?.as_bytes())?;
-    file.as_file().sync_all()?;
-    nbd_sys::attributes::inherit(file.path(), &path)?;
-    file.persist(&path)?;
-    File::open(directory)?.sync_all()
+    let text = toml::to_string(content).map_err(io::Error::other)?;
+    whole_file::write(path, text.as_bytes(), Options::replacing(Rights::Inherited(0o600)))
 }
 
 #[cfg(test)]

@@ -5,12 +5,13 @@
 //! was deleted and recreated under the same name.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result};
+use nbd_sys::whole_file::{self, Options, Rights};
 use serde::{Deserialize, Serialize};
 
 use super::failure::Failure;
@@ -206,12 +207,9 @@ impl Journal {
 
 fn write(path: &Path, record: &JournalRecord) -> Result<()> {
     let about = || format!("write {}", path.display());
-    let new = with_suffix(path, ".new");
     let text = serde_json::to_vec(record).with_context(about)?;
-    let mut file = File::create(&new).with_context(about)?;
-    file.write_all(&text).with_context(about)?;
-    file.sync_data().with_context(about)?;
-    fs::rename(&new, path).with_context(about)
+    whole_file::write(path, &text, Options::replacing_alone(Rights::Mode(0o666)))
+        .with_context(about)
 }
 
 /// The warning that an import cannot be resumed.

@@ -1,13 +1,13 @@
 //! JSON files that a crash leaves either old or new.
 
 use std::fs;
-use std::io::{self, ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use nbd_sys::whole_file::{self, Options, Rights};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tempfile::NamedTempFile;
 
 /// A missing file has the default value.
 pub(crate) fn read<T: DeserializeOwned + Default>(path: &Path) -> Result<T> {
@@ -18,14 +18,7 @@ pub(crate) fn read<T: DeserializeOwned + Default>(path: &Path) -> Result<T> {
 }
 
 pub(crate) fn write(path: &Path, value: &impl Serialize) -> Result<()> {
-    let written = replace(path, &serde_json::to_vec(value)?);
+    let options = Options::replacing(Rights::Mode(0o600));
+    let written = whole_file::write(path, &serde_json::to_vec(value)?, options);
     written.with_context(|| format!("cannot write {}", path.display()))
-}
-
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = NamedTempFile::new_in(path.with_file_name(""))?;
-    file.write_all(bytes)?;
-    file.as_file().sync_data()?;
-    file.persist(path)?;
-    Ok(())
 }

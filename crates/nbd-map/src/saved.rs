@@ -5,7 +5,7 @@
 //! ```
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use nbd_rpc::OwnRole;
 use nbd_service::tls::Tls;
 use nbd_service::workers::run_blocking;
 use nbd_service::{ClusterConfig, HostPort, LiveCluster};
+use nbd_sys::whole_file::{self, Options, Rights};
 use tracing::{info, warn};
 
 use crate::{Found, Join, JoinError};
@@ -97,11 +98,7 @@ impl SavedMap {
     fn write(&self, name: &ClusterName, map: &ClusterMap, seeds: Digest) -> io::Result<()> {
         let bytes = encode(name, map, seeds).ok_or(io::ErrorKind::InvalidInput)?;
         self.0.parent().map_or(Ok(()), fs::create_dir_all)?;
-        // Two processes share the file during a takeover.
-        let new = self.0.with_added_extension(format!("{:08x}", rand::random::<u32>()));
-        let mut file = File::create_new(&new)?;
-        let written = file.write_all(&bytes).and_then(|()| file.sync_all());
-        written.and_then(|()| fs::rename(&new, &self.0)).inspect_err(|_| _ = fs::remove_file(&new))
+        whole_file::write(&self.0, &bytes, Options::replacing(Rights::Mode(0o666)))
     }
 }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use nbd_api::Timestamp;
 use nbd_service::{HumanDuration, stderr};
+use nbd_sys::whole_file::{self, Options};
 use tempfile::NamedTempFile;
 
 use self::collect::Bundle;
@@ -93,11 +94,7 @@ fn temporary_beside(path: &Path) -> io::Result<NamedTempFile> {
 
 /// Creates the file completely or not at all.
 fn save(path: &Path, archive: &[u8]) -> io::Result<()> {
-    let mut file = temporary_beside(path)?;
-    file.write_all(archive)?;
-    file.as_file().sync_all()?;
-    file.persist_noclobber(path)?;
-    Ok(())
+    whole_file::write(path, archive, Options::NEW_SECRET)
 }
 
 fn cannot_write(path: &Path, error: &io::Error) -> Failure {

@@ -3,7 +3,7 @@
 //! A link in the state directory remembers the key file of a location. It is no copy of the key.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::Read as _;
 use std::os::unix::fs::symlink;
 use std::path::{self, Path, PathBuf};
 
@@ -11,7 +11,8 @@ use anyhow::{Context as _, Result};
 use nbd_backup::Key;
 use nbd_backup::store::Location;
 use nbd_copy::export::directory_of;
-use tempfile::NamedTempFile;
+use nbd_sys::whole_file::{self, Options};
+
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::failure::Failure;
@@ -33,16 +34,9 @@ pub(crate) fn read(path: &Path) -> Result<Key, Failure> {
 
 /// Durably writes a new key that only its owner can read. Never replaces a file.
 pub(crate) fn create(path: &Path) -> Result<Key> {
-    let (key, directory) = (Key::generate(), directory_of(path));
-    let write = || -> io::Result<()> {
-        let parent = File::open(directory)?;
-        let mut file = NamedTempFile::new_in(directory)?;
-        file.write_all(key.to_file().as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist_noclobber(path)?;
-        parent.sync_all()
-    };
-    write().with_context(|| format!("create the key file {}", path.display()))?;
+    let key = Key::generate();
+    whole_file::write(path, key.to_file().as_bytes(), Options::NEW_SECRET)
+        .with_context(|| format!("create the key file {}", path.display()))?;
     Ok(key)
 }
 

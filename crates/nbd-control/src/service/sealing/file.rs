@@ -1,12 +1,12 @@
 //! The file of the sealing key.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io::{self, ErrorKind};
+
 use std::path::{Path, PathBuf};
 
 use nbd_api::enrolment::Secret;
 use nbd_api_client::read_small_file;
+use nbd_sys::whole_file::{self, Options};
 
 /// As hexadecimal digits, these are 128 bits.
 const CHARS_MIN: usize = 32;
@@ -39,15 +39,11 @@ pub(super) fn read(path: &Path) -> Result<Option<Secret>, SealingKeyError> {
 
 /// Writes a random key atomically and durably.
 pub(super) fn create(path: &Path) -> io::Result<()> {
-    let new = path.with_added_extension(format!("{:08x}", rand::random::<u32>()));
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-    let written = writeln!(file, "{}", nbd_ca::new_secret().0).and_then(|()| file.sync_all());
-    // Unlike a rename, a link keeps the key of a process that has started at the same time.
-    let linked = written.and_then(|()| fs::hard_link(&new, path));
-    fs::remove_file(&new)?;
-    match linked {
-        Err(error) if !path.exists() => Err(error),
-        _ => File::open(directory(path))?.sync_all(),
+    let line = format!("{}\n", nbd_ca::new_secret().0);
+    match whole_file::write(path, line.as_bytes(), Options::NEW_SECRET) {
+        // Another process has started at the same time, and its key counts.
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        written => written,
     }
 }
 

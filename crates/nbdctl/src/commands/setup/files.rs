@@ -1,13 +1,12 @@
 //! Writes that a crash never leaves half done, and the owner of the services' files.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown,
-};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use nbd_sys::whole_file::{self, Options, Rights};
 
 /// The user and group that run the services.
 #[derive(Debug, Clone, Copy)]
@@ -54,22 +53,12 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>> {
 
 /// Replaces a file atomically and durably. It gets the group of its directory.
 pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
-    let directory = path.parent().context("a file needs a directory")?;
-    let unfinished = path.with_added_extension("new");
-    let replace = || -> io::Result<()> {
-        // An interrupted run may have left the file.
-        let _ = fs::remove_file(&unfinished);
-        let mut file =
-            File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
-        // Only root needs this, for the services. It can fail for other users.
-        let _ = fchown(&file, None, Some(fs::metadata(directory)?.gid()));
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&unfinished, path)?;
-        File::open(directory)?.sync_all()
-    };
-    replace().with_context(|| format!("cannot write {}", path.display()))
+    whole_file::write(
+        path,
+        text.as_bytes(),
+        Options::replacing_alone(Rights::OfDirectoryGroup(mode)),
+    )
+    .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Creates a missing directory durably. All users may pass through the parents that it creates.

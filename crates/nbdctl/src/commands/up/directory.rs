@@ -1,7 +1,7 @@
 //! The directory of a cluster: `cluster.toml`, and a data directory for each node.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -9,14 +9,12 @@ use nbd_log::io::{FileDisk, create_dir_durably};
 use nbd_model::NodeName;
 use nbd_service::{ClusterConfig, Failure};
 use nbd_store::{Identity, stored_shards};
+use nbd_sys::whole_file::{self, Options, Rights};
 
 use super::shape;
 
 /// The configuration that all services share.
 const CLUSTER_FILE: &str = "cluster.toml";
-
-/// The temporary name of [`CLUSTER_FILE`] while it is written.
-const UNFINISHED_FILE: &str = "cluster.toml.new";
 
 /// Held by the `nbdctl up` that runs the cluster.
 pub(crate) const LOCK_FILE: &str = "up.lock";
@@ -146,15 +144,13 @@ impl Directory {
 
     /// Writes `cluster.toml` atomically and durably.
     pub(super) fn store(&self, cluster: &ClusterConfig) -> anyhow::Result<()> {
-        let (unfinished, file) = (self.path.join(UNFINISHED_FILE), Self::cluster_file(&self.path));
-        let write = || -> io::Result<()> {
-            let mut new = File::create(&unfinished)?;
-            new.write_all(format!("{HEADER}{}", cluster.to_toml()).as_bytes())?;
-            new.sync_all()?;
-            nbd_sys::attributes::inherit(&unfinished, &file)?;
-            fs::rename(&unfinished, &file)?;
-            File::open(&self.path)?.sync_all()
-        };
-        write().with_context(|| format!("write {}", file.display()))
+        let file = Self::cluster_file(&self.path);
+        let text = format!("{HEADER}{}", cluster.to_toml());
+        whole_file::write(
+            &file,
+            text.as_bytes(),
+            Options::replacing_alone(Rights::Inherited(0o666)),
+        )
+        .with_context(|| format!("write {}", file.display()))
     }
 }
