@@ -4,11 +4,10 @@ use std::fmt;
 use std::ops::Bound;
 use std::str::FromStr;
 
+pub use nbd_model::label_names::RULE_PREFIX;
+
 use crate::project::is_word;
 use crate::{InvalidProject, Labels, Permission, Principal, Project};
-
-/// The label of each rule begins with this text.
-pub const RULE_PREFIX: &str = "cinderblock/access/";
 
 /// The name of a label has at most 63 bytes.
 const GRANTEE_BYTES_MAX: usize = 63 - RULE_PREFIX.len();

@@ -6,19 +6,11 @@
 //! An undelete can race with the emptying. The driver sets [`EMPTYING_LABEL`], and an undelete
 //! removes [`DELETED_LABEL`]. Each continues only if its reply lacks the change of the other.
 
+pub use nbd_model::label_names::{
+    EMPTYING_LABEL, KEPT_BRANCH_LABEL, KEPT_SCHEDULE_LABEL, KEPT_UNTIL_LABEL,
+};
+
 use crate::{DELETED_LABEL, Timestamp, Volume};
-
-/// The time until which the volume keeps its data (RFC 3339).
-pub const KEPT_UNTIL_LABEL: &str = "cinderblock/kept-until";
-
-/// The volume's [`Volume::branch_or_id`] at the deletion. A rollback thus rescues the volume.
-pub const KEPT_BRANCH_LABEL: &str = "cinderblock/kept-branch";
-
-/// The snapshot schedule that the deletion has stopped.
-pub const KEPT_SCHEDULE_LABEL: &str = "cinderblock/kept-schedule";
-
-/// The driver has begun to empty the volume.
-pub const EMPTYING_LABEL: &str = "cinderblock/emptying";
 
 /// The labels that go when the volume is emptied or undeleted.
 pub const KEPT_LABELS: [&str; 4] =

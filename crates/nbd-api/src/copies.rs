@@ -1,39 +1,17 @@
 //! Backups and standby copies. The labels that `nbdctl` sets tell the cluster their ages.
 
+pub use nbd_model::label_names::{
+    BACKUP_LABEL, COMPLETE_LABEL, DELETED_LABEL, ENCRYPTION_LABEL, LAST_BACKUP_LABEL,
+    LAST_MIRROR_LABEL, MIRROR_LABEL, RESTORE_PROGRESS_LABEL, STANDBY_OF_LABEL,
+};
+use nbd_model::label_names::{BACKUP_MAX_AGE_LABEL, MIRROR_MAX_AGE_LABEL};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{Labels, Timestamp};
 
-/// On a volume: the time of the snapshot in its last backup (RFC 3339).
-pub const LAST_BACKUP_LABEL: &str = "cinderblock/last-backup";
-
-/// On a volume and its standby: the time of the last snapshot that both have (RFC 3339).
-pub const LAST_MIRROR_LABEL: &str = "cinderblock/last-mirror";
-
-/// On a volume with LUKS in it. Each copy of the volume inherits this label.
-pub const ENCRYPTION_LABEL: &str = "cinderblock/encryption";
-
-/// On a standby: its source.
-pub const STANDBY_OF_LABEL: &str = "cinderblock/standby-of";
-
-/// On an unfinished volume: how far its restore has come.
-pub const RESTORE_PROGRESS_LABEL: &str = "cinderblock/restored-until";
-
-/// On the base snapshot of backups: the ID of the repository.
-pub const BACKUP_LABEL: &str = "cinderblock/backup";
-
-/// On the base snapshot of a mirror, in both clusters.
-pub const MIRROR_LABEL: &str = "cinderblock/mirror";
-
-/// On a snapshot that a promotion may use: the time of its content (RFC 3339).
-pub const COMPLETE_LABEL: &str = "cinderblock/mirror-complete";
-
 /// Begins the writer IDs of mirrors: "mirror" in ASCII.
 pub const MIRROR_WRITER_PREFIX: &str = "6d6972726f72";
-
-/// On the volume of a [deleted claim](crate::claims), which stays for its snapshots.
-pub const DELETED_LABEL: &str = "cinderblock/deleted";
 
 /// A way to keep the content of a volume outside its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -111,8 +89,8 @@ impl CopyKind {
     #[must_use]
     pub const fn max_age_label(self) -> &'static str {
         match self {
-            Self::Backup => "cinderblock/backup-max-age",
-            Self::Mirror => "cinderblock/mirror-max-age",
+            Self::Backup => BACKUP_MAX_AGE_LABEL,
+            Self::Mirror => MIRROR_MAX_AGE_LABEL,
         }
     }
 

@@ -2,14 +2,13 @@
 
 use std::fmt;
 
+pub use nbd_model::label_names::CREATED_BY_LABEL;
+
 use crate::Labels;
 
 /// The parameter of a storage class, and the attribute of its volumes, that permits
 /// `ReadWriteMany` for raw devices.
 pub const MIGRATABLE: &str = "migratable";
-
-/// Marks the volumes and snapshots of the driver.
-pub const CREATED_BY_LABEL: &str = "cinderblock/created-by";
 
 pub const NAMESPACE_LABEL: &str = "kubernetes/namespace";
 

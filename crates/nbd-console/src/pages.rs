@@ -12,6 +12,7 @@ use nbd_api::{
     MemberRole, Node, Operation, Page, Plan, Problem, Session, Shard, ShardHealth, Snapshot,
     SnapshotGroup, StopCheck, VolumeActivity, VolumeDetails,
 };
+use nbd_model::label_names::RESERVED_PREFIX;
 
 use crate::figures::{self, Direction};
 use crate::format::{HasStatus as _, Number as _, Text as _, Time as _, Words as _, listed};
@@ -386,7 +387,7 @@ pub struct ProblemPage {
 
 /// The labels that Cinderblock does not use for itself.
 fn user_labels(labels: &Labels) -> Vec<(&String, &String)> {
-    labels.iter().filter(|(key, _)| !key.starts_with("cinderblock/")).collect()
+    labels.iter().filter(|(key, _)| !key.starts_with(RESERVED_PREFIX)).collect()
 }
 
 /// The share of a node's disk that is not available for new data, in percent.

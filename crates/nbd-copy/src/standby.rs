@@ -10,14 +10,7 @@ use nbd_api::{
     FillKind, LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL, Snapshot, Timestamp, UpdateVolume,
     Volume,
 };
-
-/// On a standby without a fill, while a round is open: the writer IDs that may continue it,
-/// separated by spaces.
-pub(crate) const ROUND_LABEL: &str = "cinderblock/mirror-round";
-
-/// On a complete snapshot: the id of the equal snapshot in the other cluster. On a part of a round:
-/// the id of the snapshot whose beginning it has.
-pub(crate) const ORIGIN_LABEL: &str = "cinderblock/mirror-origin";
+pub(crate) use nbd_model::label_names::{ORIGIN_LABEL, ROUND_LABEL};
 
 /// Stands for the first branch of a new volume, whose id is not known before its creation.
 const FIRST_BRANCH: &str = "0";

@@ -13,6 +13,7 @@ use nbd_api::{ENCRYPTION_LABEL, Labels, ResizeVolume, Snapshot, UpdateVolume, Vo
 use nbd_api_client::requests::{self, List};
 use nbd_api_client::{Client, SETTING_OPTIONS};
 use nbd_model::is_snapshot_name;
+use nbd_model::label_names::{ANCESTORS_LABEL, REQUEST_LABEL};
 use nbd_mount::Busy;
 use tonic::{Code, Result, Status};
 use tracing::{info, warn};
@@ -27,12 +28,6 @@ use crate::{parameters, v1};
 /// Marks the driver's volumes and snapshots, with the value [`DRIVER`].
 const CREATED_BY: &str = nbd_api::kubernetes::CREATED_BY_LABEL;
 const DRIVER: &str = "csi";
-
-/// A hash of the request that created the volume or group. It identifies a retry.
-const REQUEST: &str = "cinderblock/request";
-
-/// The number of ancestors with which a clone or snapshot began.
-const ANCESTORS: &str = "cinderblock/ancestors";
 
 /// Marks a deleted volume that stays until its last snapshot is deleted, and the snapshots that
 /// are kept with it.

@@ -10,6 +10,7 @@
 //! - [`quota`]: how many volumes and bytes a project may have.
 //! - [`fill`]: standbys and unfinished volumes, which admit only the writer of a copy.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
+//! - [`label_names`]: the labels that the product itself reads.
 //! - [`snapshot`]: the metadata and names of snapshots. [`snapshot_name`]: `VOLUME@SNAPSHOT`.
 //! - [`cut`]: snapshots of several volumes at one instant.
 //! - [`schedule`]: when automatic snapshots are taken, and how many are kept.
@@ -38,6 +39,7 @@ pub mod id_ranges;
 pub mod ids;
 pub mod input;
 pub mod kinds;
+pub mod label_names;
 pub mod labels;
 pub mod level;
 pub mod limits;

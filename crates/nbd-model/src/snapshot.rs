@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use crate::cut::{CutId, CutState, GroupMember};
 use crate::ids::{LogIndex, VolumeId};
+pub use crate::label_names::KEEP_LABEL;
 use crate::level::FormatLevel;
 use crate::limits::SNAPSHOT_NAME_BYTES_MAX;
 use crate::outcome::Labels;
-
-/// A snapshot with this label is never deleted automatically, whatever the label's value.
-pub const KEEP_LABEL: &str = "cinderblock/keep";
 
 /// The replicated metadata of a snapshot. Clones share the name and the labels.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,9 +2,7 @@
 
 use nbd_api::{LAST_BACKUP_LABEL, Volume};
 use nbd_backup::{Id, LiveVolume, Origin, Snapshot, VolumeId};
-
-/// On a restored volume: the directory whose backups it continues, and the restored backup.
-pub(crate) const RESTORED_LABEL: &str = "cinderblock/restored-from";
+pub(crate) use nbd_model::label_names::RESTORED_LABEL;
 
 pub(crate) fn origin(volume: &Volume) -> Origin {
     Origin { id: volume.id.clone(), created: volume.created }

@@ -12,7 +12,8 @@ use tonic::{Code, Result, Status};
 use tracing::{info, warn};
 
 use super::{
-    ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST, claim, has_encryption, is_deleted,
+    ANCESTORS_LABEL, CREATED_BY, Controller, DRIVER, REQUEST_LABEL, claim, has_encryption,
+    is_deleted,
 };
 use crate::calls::lock;
 use crate::limits::{ANCESTORS_TO_FLATTEN, ANCESTORS_TO_WAIT, DEFAULT_SIZE, SIZE_STEP};
@@ -107,7 +108,7 @@ impl Controller {
             wanted.check_encryption(source, is_encrypted)?;
             wanted.sizes.at_least(usable(size, is_encrypted), "the size of the source")?;
             final_size = final_size.max(size);
-            labels.insert(ANCESTORS.to_owned(), ancestors.saturating_add(1).to_string());
+            labels.insert(ANCESTORS_LABEL.to_owned(), ancestors.saturating_add(1).to_string());
         }
         labels.insert(SIZE_LABEL.to_owned(), size_label(wanted.sizes.required, final_size));
         if self.topology.is_some() {
@@ -207,7 +208,7 @@ impl<'a> Wanted<'a> {
             summary += "\nencrypted";
             labels.insert(ENCRYPTION_LABEL.to_owned(), KEY_IN_SECRET.to_owned());
         }
-        labels.insert(REQUEST.to_owned(), digest(&summary));
+        labels.insert(REQUEST_LABEL.to_owned(), digest(&summary));
         let name = format!("{}/{name}", parameters::project(&given)?);
         let settings = parameters::settings(&given)?;
         Ok(Self { name, sizes, size, is_encrypted, source, settings, labels, context })
@@ -231,7 +232,7 @@ impl<'a> Wanted<'a> {
         let size = found.volume.size;
         let difference = if is_deleted(found) {
             "it was deleted, and stays for its snapshots".to_owned()
-        } else if found.volume.labels.get(REQUEST) != self.labels.get(REQUEST) {
+        } else if found.volume.labels.get(REQUEST_LABEL) != self.labels.get(REQUEST_LABEL) {
             "it was created with another source, size or parameters".to_owned()
         } else if usable(size, self.is_encrypted) > self.sizes.limit
             || (self.source.is_none() && size < self.size)
@@ -268,5 +269,5 @@ pub(super) fn ancestors(found: &VolumeDetails) -> usize {
 }
 
 fn labelled_ancestors(labels: &Labels) -> Option<usize> {
-    labels.get(ANCESTORS)?.parse().ok()
+    labels.get(ANCESTORS_LABEL)?.parse().ok()
 }

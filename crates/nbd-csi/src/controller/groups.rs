@@ -13,7 +13,7 @@ use tracing::info;
 
 use super::delete::is_disowned;
 use super::snapshots::{description, own, view};
-use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST};
+use super::{ANCESTORS_LABEL, CREATED_BY, Controller, DRIVER, REQUEST_LABEL};
 use crate::calls::lock;
 use crate::parameters::{self, Parameters};
 use crate::request::{digest, handle, missing, required, stored_name};
@@ -102,7 +102,7 @@ impl Controller {
         let volumes = Vec::from_iter(sources.keys().map(|&volume| volume.to_owned()));
         let summary = digest(&volumes.join("\0"));
         let found = self.snapshots(&own(None).named(name))?;
-        if found.iter().any(|it| it.labels.get(REQUEST) != Some(&summary)) {
+        if found.iter().any(|it| it.labels.get(REQUEST_LABEL) != Some(&summary)) {
             let message =
                 format!("snapshots named {name:?} exist, but are no group of these volumes");
             return Err(Status::already_exists(message));
@@ -112,7 +112,7 @@ impl Controller {
         }
         let mut labels = parameters::labels(given);
         labels.insert(CREATED_BY.to_owned(), DRIVER.to_owned());
-        labels.insert(REQUEST.to_owned(), summary);
+        labels.insert(REQUEST_LABEL.to_owned(), summary);
         let identify =
             |name: &String| self.live_volume(name).map(|it| (name.clone(), it.volume.id));
         let volume_ids = volumes.iter().map(identify).collect::<Result<_>>()?;
@@ -130,7 +130,7 @@ impl Controller {
 
     /// The cluster gives all members the same labels, so those about a volume need another step.
     fn label_member(&self, snapshot: &Snapshot, source: Handle<'_>) -> Result<Snapshot> {
-        if snapshot.labels.contains_key(ANCESTORS) {
+        if snapshot.labels.contains_key(ANCESTORS_LABEL) {
             return Ok(snapshot.clone());
         }
         let gone = || Status::aborted(format!("volume {:?} was deleted meanwhile", source.volume));

@@ -11,7 +11,7 @@ use tracing::info;
 
 use super::create::ancestors;
 use super::delete::outlives_volume;
-use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, has_encryption};
+use super::{ANCESTORS_LABEL, CREATED_BY, Controller, DRIVER, has_encryption};
 use crate::calls::lock;
 use crate::limits::PAGE_ITEMS_MAX;
 use crate::request::{digest, handle, optional, stored_name, usable};
@@ -130,7 +130,7 @@ impl Controller {
 /// What a snapshot records about its volume. `is_encrypted` comes from the handle, because the
 /// volume of a hand-written PersistentVolume can lack the label.
 pub(super) fn description(mut source: VolumeDetails, is_encrypted: bool) -> Labels {
-    let mut labels = Labels::from([(ANCESTORS.to_owned(), ancestors(&source).to_string())]);
+    let mut labels = Labels::from([(ANCESTORS_LABEL.to_owned(), ancestors(&source).to_string())]);
     labels.extend(source.volume.labels.remove_entry(SIZE_LABEL));
     if is_encrypted || has_encryption(&source.volume.labels) {
         labels.insert(ENCRYPTION_LABEL.to_owned(), KEY_IN_SECRET.to_owned());

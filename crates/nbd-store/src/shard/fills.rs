@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use nbd_model::command::{BeginFill, CreateVolumeBody, EndFill};
+use nbd_model::label_names::COMPLETE_LABEL;
 use nbd_model::{
     Access, Fill, LogIndex, Outcome, Rejection, Rollback, SessionId, SnapshotInfo, VolumeId,
     VolumeInfo, WriteRight, WriterId,
@@ -15,9 +16,6 @@ use nbd_model::{
 
 use super::reader::ShardReader;
 use super::state::{Metadata, ShardState};
-
-/// A mirror sets this label on each snapshot that readers of the standby may have got.
-const ROUND_LABEL: &str = "cinderblock/mirror-complete";
 
 /// The right of a writer that has not attached yet. A fence needs the id of some session.
 fn first_right(writer: WriterId) -> WriteRight {
@@ -160,7 +158,8 @@ impl Metadata {
     pub(super) fn end_round_readers(&mut self, old: &VolumeInfo) -> usize {
         let Some(fill) = old.fill.as_ref().filter(|fill| fill.is_standby()) else { return 0 };
         let is_round = |it: &&SnapshotInfo| {
-            it.labels.contains_key(ROUND_LABEL) || fill.snapshot.is_some_and(|(id, _)| id == it.id)
+            it.labels.contains_key(COMPLETE_LABEL)
+                || fill.snapshot.is_some_and(|(id, _)| id == it.id)
         };
         let rounds =
             Vec::from_iter(self.snapshots.of_volume(old.id).filter(is_round).map(|it| it.id));

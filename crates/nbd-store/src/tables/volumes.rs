@@ -7,16 +7,11 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use nbd_access::rule_labels;
+use nbd_model::label_names::{LAST_COPY_PREFIX, MAX_AGE_SUFFIX};
 use nbd_model::quota::{Amount, projects_of};
 use nbd_model::{Schedule, VolumeId, VolumeInfo};
 
 use super::paired_with;
-
-/// The start of the labels that have the time of a volume's last backup or standby copy.
-const LAST_COPY_PREFIX: &str = "cinderblock/last-";
-
-/// The end of the labels that demand such a copy.
-const MAX_AGE_SUFFIX: &str = "-max-age";
 
 /// The new state of each changed volume, or `None` if the volume was deleted.
 pub(crate) type VolumeChanges = BTreeMap<VolumeId, Option<VolumeInfo>>;
