@@ -29,6 +29,7 @@
 //! - [`problem`]: errors as problem details (RFC 9457).
 //! - [`time`]: timestamps (RFC 3339).
 //! - [`text`]: escaping and quoting of untrusted text.
+//! - [`human`]: amounts, times and names for people.
 //! - [`command`]: `nbdctl` commands that users can paste.
 //!
 //! Sizes are JSON numbers, in bytes. Clients must ignore unknown fields in responses. The service
@@ -48,6 +49,7 @@ pub mod device;
 pub mod enrolment;
 pub mod fill;
 pub mod history;
+pub mod human;
 pub mod job;
 pub mod kubernetes;
 pub mod node;

@@ -6,7 +6,7 @@ use nbd_api::receiver::Delivery;
 use nbd_api::text::visible;
 use nbd_api::{
     BalancerState, HealthStatus, Member, MemberRole, Node, NodeState, OperationKind,
-    OperationState, Progress, RecentIo, Session, Timestamp, WriteStage,
+    OperationState, Progress, RecentIo, Session, Timestamp, WriteStage, human,
 };
 
 use crate::figures::frequency;
@@ -268,12 +268,7 @@ pub(crate) trait Number {
 
     /// A duration in seconds, with one unit.
     fn seconds(&self) -> String {
-        self.shown(|seconds| match seconds {
-            0..120 => format!("{seconds}\u{a0}s"),
-            120..7_200 => format!("{}\u{a0}min", seconds / 60),
-            7_200..172_800 => format!("{}\u{a0}h", seconds / 3600),
-            _ => format!("{}\u{a0}days", seconds / 86_400),
-        })
+        self.shown(|seconds| human::age(seconds, human::Style::Spaced))
     }
 }
 

@@ -8,9 +8,8 @@ mod record;
 mod request;
 mod runner;
 
-use nbd_api::Timestamp;
 use nbd_api::operation::{Operation, OperationKind, OperationState};
-use nbd_copy::human;
+use nbd_api::{Timestamp, human};
 use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 

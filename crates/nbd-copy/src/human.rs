@@ -7,14 +7,12 @@ use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::Offset;
 use nbd_access::{RULE_PREFIX, rule_labels};
 use nbd_api::Volume;
+pub use nbd_api::human::{amount, bandwidth, counted, name, time};
 use nbd_api::text::visible;
 use nbd_service::{ByteSize, HumanDuration};
 
 /// Maximum number of digits with which an exact size is still easy to read.
 const EXACT_DIGITS_MAX: usize = 5;
-
-const UNITS: [(&str, u64); 5] =
-    [("PiB", 1 << 50), ("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
 /// Formats a configured size exactly, so that it can be pasted into a command. Rounds only if there
 /// are too many digits.
@@ -29,45 +27,6 @@ pub fn size(bytes: u64) -> String {
 pub fn exact_size(bytes: u64) -> String {
     let (short, exact) = (size(bytes), format!("{:#}", ByteSize::new(bytes)));
     if short == exact { short } else { format!("{short} ({exact})") }
-}
-
-/// Formats bytes in the largest unit, with at most one decimal place. Tables, totals and progress
-/// use this, so that their numbers are easy to compare.
-pub fn amount(bytes: u64) -> String {
-    if bytes == 0 {
-        return "0".to_owned();
-    }
-    #[expect(clippy::cast_precision_loss, reason = "three digits are shown")]
-    scaled(bytes as f64)
-}
-
-fn scaled(bytes: f64) -> String {
-    #[expect(clippy::cast_precision_loss, reason = "powers of two are exact")]
-    // A value that would round to 1024.0 uses the next unit.
-    let unit = UNITS.iter().find(|(_, value)| bytes >= *value as f64 * (1.0 - 0.05 / 1024.0));
-    match unit {
-        None => format!("{bytes:.0}B"),
-        Some((name, value)) => {
-            #[expect(clippy::cast_precision_loss, reason = "powers of two are exact")]
-            let count = format!("{:.1}", bytes / *value as f64);
-            format!("{}{name}", count.strip_suffix(".0").unwrap_or(&count))
-        }
-    }
-}
-
-/// Formats bytes per second.
-pub fn bandwidth(bytes: f64) -> String {
-    if bytes < 0.5 { "0".to_owned() } else { format!("{}/s", scaled(bytes)) }
-}
-
-/// Formats a duration as flags take it: `45s`, `3m7s`, `24h`, `7d`. Days begin at 48 hours.
-pub fn time(seconds: u64) -> String {
-    let hours = seconds / 3600;
-    let (days, hours) = if hours < 48 { (0, hours) } else { (hours / 24, hours % 24) };
-    let parts = [(days, 'd'), (hours, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];
-    let parts = parts.iter().filter(|(count, _)| *count > 0);
-    let text = Vec::from_iter(parts.map(|(count, unit)| format!("{count}{unit}"))).concat();
-    if text.is_empty() { "0s".to_owned() } else { text }
 }
 
 /// Parses a date, a date with a time, or a duration before `now`. The default zone is UTC.
@@ -99,22 +58,10 @@ pub fn parse_time(text: &str, now: Timestamp) -> Option<RangeInclusive<Timestamp
     Some(time..=last)
 }
 
-/// Escapes a name, and quotes it if it is empty or contains whitespace or escapes.
-pub fn name(name: &str) -> String {
-    let shown = visible(name);
-    let plain = !shown.is_empty() && !shown.contains(char::is_whitespace) && shown == name;
-    if plain { shown } else { format!("\"{shown}\"") }
-}
-
 /// Replaces line breaks and other control characters with spaces, and removes OS error numbers.
 /// Escapes other invisible characters, and keeps the indentation.
 pub fn one_line(text: &str) -> String {
     visible(&nbd_rpc::strip_os_error_codes(text.trim_end()).replace(char::is_control, " "))
-}
-
-/// Formats a count with its noun: `1 shard`, `2 shards`.
-pub fn counted(count: u64, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Formats the access rules of a volume.

@@ -33,13 +33,7 @@ pub(crate) fn age(now: Timestamp, then: Timestamp) -> String {
 
 /// Formats a duration with a single unit.
 pub(crate) fn seconds(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds}s"),
-        120..7_200 => format!("{}m", seconds / 60),
-        7_200..172_800 => format!("{}h", seconds / 3600),
-        172_800..63_072_000 => format!("{}d", seconds / 86_400),
-        _ => format!("{}y", seconds / 31_536_000),
-    }
+    nbd_api::human::age(seconds, nbd_api::human::Style::Short)
 }
 
 /// Formats a timestamp with its age.

@@ -4,8 +4,7 @@ use futures_util::future::join_all;
 use jiff::Timestamp;
 use nbd_api::job::{Job, JobRun};
 use nbd_api::operation::{Progress, ProgressUnit};
-use nbd_api::{Operation, OperationKind, OperationState};
-use nbd_copy::human;
+use nbd_api::{Operation, OperationKind, OperationState, human};
 
 use super::record::{Jobs, RunState, StoredJob};
 use super::tally::Note;

@@ -1,8 +1,7 @@
 //! The volumes that a job covers.
 
 use nbd_api::text::clipped;
-use nbd_api::{FillKind, Labels, Volume};
-use nbd_copy::human;
+use nbd_api::{FillKind, Labels, Volume, human};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::service::problem::ErrorResponse;

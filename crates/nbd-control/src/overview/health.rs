@@ -137,7 +137,7 @@ fn member_problem(member: &Member, has_asked_nodes: bool) -> Option<String> {
              there is space"
         )),
         Some(bytes) if *bytes < WRITABLE_MIN => {
-            Some(format!("{who} has {} left to write to", nbd_copy::human::amount(*bytes)))
+            Some(format!("{who} has {} left to write to", nbd_api::human::amount(*bytes)))
         }
         Some(_) => None,
     }

@@ -130,7 +130,7 @@ fn describe(
         };
         format!("survives the loss of {}{outlook}", in_words(losses))
     };
-    Some(format!("{machines} machine{}: {verdict}.", if machines == 1 { "" } else { "s" }))
+    Some(format!("{}: {verdict}.", nbd_api::human::counted(machines as u64, "machine")))
 }
 
 fn in_words(number: usize) -> String {

@@ -127,8 +127,8 @@ impl From<CallError> for ErrorResponse {
                         let held = Self::forcible(kind, detail, "force", force);
                         return held.because(ProblemReason::WriterHolds);
                     }
-                    let s = if sessions == 1 { "" } else { "s" };
-                    let detail = format!("the volume has {sessions} session{s} of clients");
+                    let sessions = nbd_api::human::counted(sessions.into(), "session");
+                    let detail = format!("the volume has {sessions} of clients");
                     return Self::forcible(kind, detail, "force", force);
                 }
                 Conflict::Shrinks(size) => {

@@ -319,7 +319,7 @@ fn view(api: &Scope, members: Members) -> Option<SnapshotGroup> {
 /// The event belongs to one volume, so that its project can read it. It names no other volume.
 fn record(api: &Scope, kind: EventKind, verb: &str, group: &SnapshotGroup) {
     let SnapshotGroup { id, name, volume_count, snapshots, .. } = group;
-    let volumes = nbd_copy::human::counted((*volume_count).into(), "volume");
+    let volumes = nbd_api::human::counted((*volume_count).into(), "volume");
     let event = Event::of(kind, format!("{verb} group {id}: snapshot {name} of {volumes}"));
     if let Some(first) = snapshots.first() {
         api.record(event.of_volume(&first.volume).of_shard(ShardId(first.shard)));

@@ -1,7 +1,6 @@
 //! Finds disks that hang, are slow, or are nearly full.
 
-use nbd_api::{HealthWarning, WarningKind};
-use nbd_copy::human;
+use nbd_api::{HealthWarning, WarningKind, human};
 use nbd_rpc::limits::SLOW_READ_MS;
 use nbd_rpc::v1;
 

@@ -155,7 +155,7 @@ fn all_numbers() -> impl Iterator<Item = NodeNumber> {
 
 /// Formats a count with its noun: `1 shard`, `2 shards`.
 pub(super) fn counted(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+    crate::human::counted(count as u64, what)
 }
 
 /// The two numbers in the node name `nbd-N-M`: the node's first shard, and its position in that
