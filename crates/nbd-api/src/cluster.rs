@@ -144,6 +144,59 @@ pub struct ShardHealth {
     /// The configured nodes of the shard that do not answer the control API.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down_nodes: Vec<String>,
+    /// The copies of the shard's volumes. Absent if the shard is down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<ShardCopies>,
+    /// What happens next to the shard's lost replicas. Absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repair: Option<RepairState>,
+    /// With the state `waiting`: the time until the repair starts, if the planner has told it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repair_in_seconds: Option<u64>,
+}
+
+/// How many copies a shard has. A replica that does not vote yet is no copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct ShardCopies {
+    /// The voters that follow the leader.
+    pub working: usize,
+    /// The voters that the shard should have.
+    pub wanted: usize,
+}
+
+/// Whether the cluster replaces a lost replica by itself. Later versions can add states.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RepairState {
+    /// A repair is running.
+    Running,
+    /// Placement is manual or paused.
+    NotAutomatic,
+    /// No running node is in a zone that the other replicas leave free.
+    NeedsMachine,
+    /// The planner waits, because the node may return.
+    Waiting,
+    /// A state that this version does not know.
+    #[serde(other)]
+    Other,
+}
+
+impl ShardHealth {
+    /// A shard of which only the status is known.
+    #[must_use]
+    pub const fn new(shard: u32, status: HealthStatus, reason: Option<String>) -> Self {
+        Self {
+            shard,
+            status,
+            reason,
+            spare_voters: None,
+            advice: None,
+            down_nodes: Vec::new(),
+            copies: None,
+            repair: None,
+            repair_in_seconds: None,
+        }
+    }
 }
 
 /// Whether some nodes can be stopped together without stopping a shard.

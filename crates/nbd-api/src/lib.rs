@@ -79,7 +79,8 @@ pub use certificate::{RenewCertificate, RenewedCertificate};
 pub use changes::{ChangedRange, Changes, RangeKind};
 pub use clone::{Parent, RollbackVolume, RolledBack};
 pub use cluster::{
-    Cluster, ClusterHealth, HealthStatus, HealthWarning, ShardHealth, StopBlocker, StopCheck,
+    Cluster, ClusterHealth, HealthStatus, HealthWarning, RepairState, ShardCopies, ShardHealth,
+    StopBlocker, StopCheck,
 };
 pub use copies::{
     BACKUP_LABEL, CopyAges, CopyKind, DELETED_LABEL, ENCRYPTION_LABEL, LAST_BACKUP_LABEL,

@@ -34,6 +34,9 @@ pub struct Shard {
     /// Space available for new data on the fullest replica, in bytes. Absent if none of the nodes
     /// is reachable.
     pub writable: Option<u64>,
+    /// The copies of its volumes. Absent in earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<crate::ShardCopies>,
     /// The shard's replicas.
     pub members: Vec<Member>,
 }

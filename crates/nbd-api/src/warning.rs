@@ -1,8 +1,10 @@
 //! The kinds of problems that health reports.
 
+use std::collections::BTreeSet;
+
 use strum::{EnumString, IntoStaticStr, VariantNames};
 
-use crate::HealthWarning;
+use crate::{ClusterHealth, HealthStatus, HealthWarning, ShardHealth};
 
 /// The cause of a [`HealthWarning`]. JSON has it as a string, because a later release can add
 /// kinds. Scripts compare these strings, so no variant may be renamed.
@@ -81,6 +83,45 @@ impl HealthWarning {
     #[must_use]
     pub fn of_peer(self, peer: &str) -> Self {
         Self { peer: Some(peer.to_owned()), ..self }
+    }
+}
+
+impl ClusterHealth {
+    /// All that is wrong: the shards that are not healthy, their lost nodes, and the warnings.
+    ///
+    /// Each lost node is a problem of its own, so that a second one is news.
+    #[must_use]
+    pub fn problems(&self) -> Vec<HealthWarning> {
+        let (mut problems, mut nodes) = (Vec::new(), BTreeSet::new());
+        for shard in &self.shards {
+            let Some(kind) = shard.problem_kind() else { continue };
+            let status = if kind == WarningKind::ShardDown { "down" } else { "degraded" };
+            let reason = shard.reason.as_deref().unwrap_or("the reason is unknown");
+            let message = format!("shard {} is {status}: {reason}", shard.shard);
+            let advice = shard.advice.as_deref().unwrap_or("see `nbdctl shard list`");
+            problems.push(HealthWarning::new(kind, message, advice));
+            nodes.extend(&shard.down_nodes);
+        }
+        for node in nodes {
+            let advice = "start it, or check its log and its network";
+            let down =
+                HealthWarning::new(WarningKind::NodeDown, format!("node {node} is down"), advice);
+            problems.push(HealthWarning { node: Some(node.clone()), ..down });
+        }
+        problems.extend(self.warnings.iter().cloned());
+        problems
+    }
+}
+
+impl ShardHealth {
+    /// `None` if the shard is healthy.
+    #[must_use]
+    pub const fn problem_kind(&self) -> Option<WarningKind> {
+        match self.status {
+            HealthStatus::Ok => None,
+            HealthStatus::Degraded => Some(WarningKind::ShardDegraded),
+            HealthStatus::Down => Some(WarningKind::ShardDown),
+        }
     }
 }
 

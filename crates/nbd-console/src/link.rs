@@ -3,7 +3,7 @@
 //! Names travel in the query and not in the path. Browsers resolve the path segments `.` and `..`
 //! even if they are encoded, and both are valid volume names.
 
-use nbd_api::{HealthStatus, ShardHealth};
+use nbd_api::{ShardHealth, WarningKind};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// All but the unreserved characters of RFC 3986, and the slash in the names of projects' volumes.
@@ -111,7 +111,7 @@ pub(crate) fn remedy(kind: &str) -> String {
 
 /// The row of the manual about a shard that is not healthy.
 pub(crate) fn remedy_of_shard(shard: &ShardHealth) -> String {
-    remedy(if shard.status == HealthStatus::Down { "shard_down" } else { "shard_degraded" })
+    remedy(shard.problem_kind().unwrap_or(WarningKind::ShardDegraded).into())
 }
 
 /// The replicas of one shard.

@@ -9,17 +9,16 @@ use nbd_api::command::Command;
 use nbd_api::text::shell_word;
 use nbd_api::{
     Balancer, Cluster, ClusterActivity, ClusterHealth, Event, History, Labels, ListedVolume,
-    MemberRole, Node, Operation, Page, Plan, Problem, Session, Shard, ShardHealth, Snapshot,
-    SnapshotGroup, StopCheck, VolumeActivity, VolumeDetails,
+    MemberRole, Node, Operation, Page, Plan, Problem, Session, Shard, ShardCopies, ShardHealth,
+    Snapshot, SnapshotGroup, StopCheck, VolumeActivity, VolumeDetails,
 };
 use nbd_model::label_names::RESERVED_PREFIX;
 
 use crate::figures::{self, Direction};
 use crate::format::{HasStatus as _, Number as _, Text as _, Time as _, Words as _, listed};
 use crate::incident::{self, EventRow};
-use crate::repair::{self, Copies};
 use crate::verdict::Verdict;
-use crate::{Frame, action, link};
+use crate::{Frame, action, link, repair};
 
 /// The start page shows at most this many shards and operations, so that it stays small.
 const START_ROWS_MAX: usize = 12;
@@ -215,8 +214,6 @@ pub struct VolumePage {
     pub activity: Option<ClusterActivity>,
     /// The last hour, for the small charts.
     pub history: Option<History>,
-    /// `None` if the cluster has no map, or the planner does not answer.
-    pub plan: Option<Plan>,
     /// Newest first.
     pub events: Vec<Event>,
     /// Where clients attach: each `HOST:PORT`, separated by commas. `nbds://` in front means TLS.
@@ -224,8 +221,8 @@ pub struct VolumePage {
 }
 
 impl VolumePage {
-    fn copies(&self) -> Option<Copies> {
-        Some(Copies::of(self.shard.as_ref()?, self.plan.as_ref()))
+    fn copies(&self) -> Option<ShardCopies> {
+        self.shard.as_ref()?.copies
     }
 
     fn requires_tls(&self) -> bool {

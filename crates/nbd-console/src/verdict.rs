@@ -8,9 +8,8 @@ use std::collections::BTreeSet;
 use nbd_api::{Cluster, ClusterHealth, HealthStatus, Shard, ShardHealth};
 
 use crate::format::{HasStatus as _, Number as _, Text as _, listed, shards};
-use crate::link;
 use crate::pages::StartPage;
-use crate::repair::{self, Copies};
+use crate::{link, repair};
 
 /// The start page lists at most this many remedies. One failed rack can cause hundreds.
 const REMEDIES_MAX: usize = 8;
@@ -30,14 +29,12 @@ pub(crate) struct Verdict {
 
 impl Verdict {
     pub(crate) fn of(page: &StartPage) -> Self {
-        let StartPage { cluster, health, plan, nodes, .. } = page;
+        let StartPage { cluster, health, plan, .. } = page;
         let warning = cluster.id_conflict.as_ref();
         let warning = warning.or_else(|| Some(&health.warnings.first()?.message));
         let worst: Vec<_> = health.shards.iter().filter(|it| it.status == health.status).collect();
-        let lacking = Vec::from_iter(page.shards.iter().filter(|shard| {
-            let copies = Copies::of(shard, plan.as_ref());
-            copies.working < copies.wanted
-        }));
+        let lacks_copies = |shard: &&Shard| shard.copies.is_some_and(|it| it.working < it.wanted);
+        let lacking = Vec::from_iter(page.shards.iter().filter(lacks_copies));
         let sentence = match (health.status, warning) {
             (HealthStatus::Ok, None) => "all is well".to_owned(),
             (HealthStatus::Ok, Some(warning)) => format!("all shards are healthy, but {warning}"),
@@ -49,12 +46,12 @@ impl Verdict {
         };
         let floor = if warning.is_some() { HealthStatus::Degraded } else { HealthStatus::Ok };
         let plan = plan.as_ref().filter(|_| health.status == HealthStatus::Degraded);
-        let outage = worst.first().filter(|shard| shard.status != HealthStatus::Ok);
+        let outage = worst.first().and_then(|shard| shard.problem_kind());
         Self {
             class: health.status.max(floor).status().class,
             sentence: sentence.sentence(),
-            outlook: plan.and_then(|plan| repair::outlook(plan, &lacking, nodes)),
-            manual: outage.map(|shard| link::remedy_of_shard(shard)),
+            outlook: plan.and_then(|plan| repair::outlook(health, plan)),
+            manual: outage.map(|kind| link::remedy(kind.into())),
             remedies: remedies(cluster, health),
         }
     }
@@ -97,9 +94,11 @@ fn remaining_copies(page: &StartPage, lacking: &[&Shard]) -> Option<String> {
     if page.shards.iter().any(|shard| shard.writable == Some(0)) {
         return None;
     }
-    let copies = |shard: &&Shard| Copies::of(shard, page.plan.as_ref());
-    let fewest = lacking.iter().filter(|shard| shard.volumes > 0).map(copies).min()?;
-    let count: u64 = lacking.iter().filter(|it| copies(it) == fewest).map(|it| it.volumes).sum();
+
+    let fewest =
+        lacking.iter().filter(|shard| shard.volumes > 0).filter_map(|it| it.copies).min()?;
+    let count: u64 =
+        lacking.iter().filter(|it| it.copies == Some(fewest)).map(|it| it.volumes).sum();
     let volumes = match page.cluster.volumes {
         1 => "The volume works,".to_owned(),
         all if all == count => format!("All {} volumes work,", all.grouped()),

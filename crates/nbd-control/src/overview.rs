@@ -7,6 +7,7 @@ mod give_up;
 mod health;
 mod majority;
 pub(crate) mod placement;
+mod repair;
 mod restart;
 mod splits;
 mod survival;
@@ -21,8 +22,8 @@ use std::time::Duration;
 
 use nbd_api::time::from_millis;
 use nbd_api::{
-    ClusterHealth, HealthStatus, Member, MemberRole, Node, NodeShard, NodeState, Plan, Resync,
-    Shard, ShardHealth,
+    ClusterHealth, HealthStatus, Member, MemberRole, Node, NodeShard, NodeState, Plan, RepairState,
+    Resync, Shard, ShardHealth,
 };
 use nbd_model::{ClusterMap, ShardId, Term};
 use nbd_rpc::v1;
@@ -283,6 +284,7 @@ impl Overview {
             allocated: reply.allocated,
             sessions: reply.sessions,
             writable: members.iter().filter_map(|member| member.writable).min(),
+            copies: Some(self.shard_copies(shard, &members)),
             members,
         }
     }
@@ -311,30 +313,27 @@ impl Overview {
     pub(crate) fn health(&self) -> ClusterHealth {
         let down_nodes = |shard| self.down_nodes(shard).into_iter().map(str::to_owned).collect();
         let shards = self.shards.iter().map(|(shard, reply)| match reply {
-            Err(_) if self.is_starting(*shard) => splits::starting(*shard),
+            Err(_) if self.is_starting(*shard) => ShardHealth::new(shard.0, HealthStatus::Ok, None),
             Ok(reply) => {
-                let Shard { shard, health, reason, members, .. } = self.view(*shard, reply);
-                let spare = majority::spare_voters(&members);
-                let advice = self.advice(ShardId(shard), &members);
+                let Shard { health, reason, members, copies, .. } = self.view(*shard, reply);
+                let repair = self.repair(*shard, &members);
+                let is_waiting = repair == Some(RepairState::Waiting);
                 ShardHealth {
-                    shard,
-                    status: health,
-                    reason,
-                    spare_voters: Some(spare),
-                    advice,
-                    down_nodes: down_nodes(ShardId(shard)),
+                    spare_voters: Some(majority::spare_voters(&members)),
+                    advice: self.advice(*shard, &members),
+                    down_nodes: down_nodes(*shard),
+                    copies,
+                    repair,
+                    repair_in_seconds: self.repair_in_seconds(*shard).filter(|_| is_waiting),
+                    ..ShardHealth::new(shard.0, health, reason)
                 }
             }
             Err(error) => {
                 let reason = self.missing_majority(*shard).or_else(|| Some(error.to_string()));
-                let (status, advice) = (HealthStatus::Down, self.advice_without_majority(*shard));
                 ShardHealth {
-                    shard: shard.0,
-                    status,
-                    reason,
-                    spare_voters: None,
-                    advice: Some(advice),
+                    advice: Some(self.advice_without_majority(*shard)),
                     down_nodes: down_nodes(*shard),
+                    ..ShardHealth::new(shard.0, HealthStatus::Down, reason)
                 }
             }
         });
@@ -361,14 +360,7 @@ impl Overview {
                 let reason = error.map(ToString::to_string);
                 let down = reason.is_some();
                 let status = if down { HealthStatus::Down } else { HealthStatus::Ok };
-                ShardHealth {
-                    shard: shard.0,
-                    status,
-                    reason,
-                    spare_voters: None,
-                    advice: None,
-                    down_nodes: Vec::new(),
-                }
+                ShardHealth::new(shard.0, status, reason)
             })
             .collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);

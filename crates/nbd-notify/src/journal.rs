@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
+use nbd_api::WarningKind;
 use nbd_api::receiver::Delivery;
 use nbd_api::text::clipped;
 use serde::{Deserialize, Serialize};
 
 use crate::destination::ERROR_BYTES_MAX;
 use crate::message::{Item, Kind, Message, State};
-use crate::problem::{Problem, ProblemId, SHARD_DOWN};
+use crate::problem::{Problem, ProblemId};
 use crate::tracker::Changes;
 
 /// Further warnings wait for room. The status of shards always has room.
@@ -145,7 +146,7 @@ impl Journal {
         };
         let mut items: Vec<Item> = self.entries.iter().filter_map(item).collect();
         items.sort_by_key(|Item { state, problem: Problem { id, .. }, .. }| {
-            (*state, id.kind != SHARD_DOWN, !id.is_status())
+            (*state, !id.is(WarningKind::ShardDown), !id.is_status())
         });
         let kind = match items.first()?.state {
             State::New => Kind::Problem,

@@ -1,10 +1,10 @@
 //! What a receiver is told, as text and as JSON.
 
-use nbd_api::{HealthStatus, Timestamp};
+use nbd_api::{HealthStatus, Timestamp, WarningKind};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::problem::{Problem, SHARD_DEGRADED, SHARD_DOWN};
+use crate::problem::Problem;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -72,10 +72,10 @@ impl Message {
 
     /// `None` if the message is not about problems.
     pub(crate) fn status(&self) -> Option<HealthStatus> {
-        let status = |item: &Item| match item.problem.id.kind.as_str() {
+        let status = |item: &Item| match item.problem.id.kind.parse() {
             _ if item.state == State::Ended => HealthStatus::Ok,
-            SHARD_DOWN => HealthStatus::Down,
-            SHARD_DEGRADED => HealthStatus::Degraded,
+            Ok(WarningKind::ShardDown) => HealthStatus::Down,
+            Ok(WarningKind::ShardDegraded) => HealthStatus::Degraded,
             _ => HealthStatus::Ok,
         };
         self.items.iter().map(status).max()

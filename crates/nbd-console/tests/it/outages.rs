@@ -1,6 +1,6 @@
 //! What the pages say about an outage: its effect, its repair, its events and its remedies.
 
-use nbd_api::{Event, Events, Placement, Timestamp};
+use nbd_api::{Event, Events, Placement, RepairState, ShardCopies, Timestamp};
 use nbd_console::ManualPage;
 use nbd_console::history_pages::{EventView, EventsPage};
 use nbd_console::pages::{NodesPage, StartPage, VolumePage};
@@ -10,7 +10,12 @@ use crate::pages::{check, event, frame, list, node, plan, shard, start, text_of,
 
 /// Two shards with 10 volumes each are on `a`, `b` and `c`. Node `a` is down, and `d` is spare.
 fn outage() -> StartPage {
-    let health = |number: u32| json!({"shard": number, "status": "degraded", "down_nodes": ["a"]});
+    let health = |number: u32| {
+        json!({
+            "shard": number, "status": "degraded", "down_nodes": ["a"], "repair": "waiting",
+            "repair_in_seconds": 480 + number,
+        })
+    };
     let mut page = start(json!([health(0), health(1)]), json!([]));
     let members = ["a", "b", "c"].map(
         |name| json!({"replica": 1, "node": name, "role": "voter", "alive": name != "a", "lag": 0}),
@@ -18,6 +23,7 @@ fn outage() -> StartPage {
     page.shards = from_value(json!([shard(0, "b"), shard(1, "b")])).unwrap();
     for shard in &mut page.shards {
         shard.members = from_value(json!(members)).unwrap();
+        shard.copies = Some(ShardCopies { working: 2, wanted: 3 });
     }
     page.cluster.volumes = 20;
     page.nodes = from_value(["a", "b", "c", "d"].into_iter().map(node).collect()).unwrap();
@@ -41,7 +47,7 @@ fn the_banner_says_what_an_outage_means_for_the_volumes() {
     let mut page = outage();
     let sentence = "Node a has been down for 2 min. All 20 volumes work, with 2 of 3 copies.";
     check(&page, &[sentence, "#shard_degraded"], &[]);
-    page.shards[1].members[0].alive = true;
+    page.shards[1].copies = Some(ShardCopies { working: 3, wanted: 3 });
     check(&page, &["All 20 volumes work, 10 of them with 2 of 3 copies."], &[]);
     page.shards[1].writable = Some(0);
     assert!(!text_of(&page, "sentence").contains("work"), "a full disk refuses writes");
@@ -51,11 +57,12 @@ fn the_banner_says_what_an_outage_means_for_the_volumes() {
 fn the_banner_promises_only_a_repair_that_can_start() {
     let mut page = outage();
     check(&page, &["Repair starts in 8 min."], &[]);
-    page.nodes[3].zone = Some("b".to_owned());
+    page.health.shards[1].repair = Some(RepairState::NeedsMachine);
     check(&page, &["A repair needs one more machine."], &[]);
     page.plan.as_mut().unwrap().settings.placement = Placement::Paused;
+    page.health.shards[1].repair = Some(RepairState::NotAutomatic);
     check(&page, &["because placement is paused."], &[]);
-    page.plan.as_mut().unwrap().actions[0].reason = "repair".to_owned();
+    page.health.shards[0].repair = Some(RepairState::Running);
     check(&page, &["A repair is running."], &[]);
 }
 

@@ -143,7 +143,6 @@ pub(crate) fn volume_page(text: &str) -> VolumePage {
         nbd: String::new(),
         activity: None,
         history: None,
-        plan: None,
     }
 }
 
@@ -237,7 +236,6 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             frame: frame(),
             stop: from_value(json!({"ok": true, "nodes": [], "blockers": []})).unwrap(),
             balancers: vec![from_value(balancer).unwrap()],
-            plan: from_value(plan(text)).unwrap(),
             nodes: from_value(list(json!([node(text)]))).unwrap(),
         },
         &OperationsPage {

@@ -6,6 +6,7 @@ mod jobs;
 mod receivers;
 mod repositories;
 
+use nbd_api::ShardCopies;
 use nbd_api::operation::ProgressUnit;
 use nbd_api::restart::{
     MachineProcesses, RestartMachine, RestartOrdered, RestartStatus, RunningProcess,
@@ -619,12 +620,9 @@ pub(super) fn examples() -> Vec<Example> {
         cordoned: Vec::new(),
     };
     let healthy = ShardHealth {
-        shard: 0,
-        status: HealthStatus::Ok,
-        reason: None,
         spare_voters: Some(1),
-        advice: None,
-        down_nodes: Vec::new(),
+        copies: Some(ShardCopies { working: 3, wanted: 3 }),
+        ..ShardHealth::new(0, HealthStatus::Ok, None)
     };
     let health = ClusterHealth {
         status: HealthStatus::Ok,

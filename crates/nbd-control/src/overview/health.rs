@@ -1,10 +1,9 @@
 //! The conditions that make a shard degraded, and advice for a serving shard.
 
 use nbd_api::{Member, MemberRole};
-use nbd_model::cluster_map::REPLACE_CORDONED_AFTER;
-use nbd_model::{Placement, ShardId, Term};
+
+use nbd_model::{ShardId, Term};
 use nbd_rpc::v1::status_reply::Role;
-use nbd_service::HumanDuration;
 
 use super::Overview;
 use super::majority::spare_voters;
@@ -48,7 +47,8 @@ impl Overview {
         }
         let down = self.down_nodes(shard);
         if !down.is_empty() {
-            advice.push(format!("start {}, or {}", down.join(", "), self.remedy_for_loss(&down)));
+            let remedy = self.remedy_for_loss(self.repair(shard, members), &down);
+            advice.push(format!("start {}, or {remedy}", down.join(", ")));
         }
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
         let wanted = self.wanted_voters(shard);
@@ -85,20 +85,6 @@ impl Overview {
             );
         }
         (!advice.is_empty()).then(|| advice.join("; "))
-    }
-
-    fn remedy_for_loss(&self, down: &[&str]) -> String {
-        let Some(map) = self.map.as_ref().filter(|map| map.placement == Placement::Auto) else {
-            return "replace a lost replica with `nbdctl shard replace`".to_owned();
-        };
-        let mut wait = map.replace_after;
-        if down.iter().any(|node| self.is_cordoned_somewhere(node)) {
-            wait = wait.max(REPLACE_CORDONED_AFTER);
-        }
-        format!(
-            "the planner tries a repair after {} of silence (see `nbdctl cluster plan`)",
-            HumanDuration::new(wait)
-        )
     }
 
     /// The configured nodes of `shard` that host none of its members.

@@ -1,6 +1,5 @@
 //! The health of shards during a split.
 
-use nbd_api::{HealthStatus, ShardHealth};
 use nbd_model::ShardId;
 
 use super::Overview;
@@ -29,20 +28,9 @@ impl Overview {
     }
 }
 
-/// The health of a silent shard that [is starting](Overview::is_starting).
-pub(super) const fn starting(shard: ShardId) -> ShardHealth {
-    ShardHealth {
-        shard: shard.0,
-        status: HealthStatus::Ok,
-        reason: None,
-        spare_voters: None,
-        advice: None,
-        down_nodes: Vec::new(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use nbd_api::HealthStatus;
     use std::time::Duration;
 
     use nbd_rpc::v1;

@@ -191,15 +191,7 @@ mod tests {
         };
         let shard = |shard| {
             let status = if shard < down { HealthStatus::Down } else { HealthStatus::Ok };
-            let down_nodes = Vec::new();
-            ShardHealth {
-                shard,
-                status,
-                reason: None,
-                spare_voters: None,
-                advice: None,
-                down_nodes,
-            }
+            ShardHealth::new(shard, status, None)
         };
         let health = ClusterHealth {
             status: HealthStatus::Down,

@@ -150,7 +150,6 @@ pub(super) async fn volume(
         shows_all_snapshots: given.one("snapshots") == Some("all"),
         activity: activity.ok(),
         history,
-        plan: overview.plan,
     }))
 }
 
