@@ -13,6 +13,7 @@
 
 pub(crate) mod calls;
 pub(crate) mod error;
+mod fan_out;
 pub(crate) mod history;
 mod id;
 pub(crate) mod map;
@@ -31,6 +32,7 @@ use nbd_service::{ClusterConfig, LiveCluster};
 use parking_lot::Mutex;
 
 pub(crate) use self::error::{CallError, Conflict};
+pub(crate) use self::fan_out::fan_out;
 pub(crate) use self::splits::{AllShards, NewShard, Route};
 
 /// A client for all shards, with a cache of their addresses. Clones share their state.

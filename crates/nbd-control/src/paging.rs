@@ -12,8 +12,7 @@ use nbd_model::ShardId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::{CallError, Cluster, Route};
-use crate::overview::fan_out;
+use crate::cluster::{CallError, Cluster, Route, fan_out};
 
 /// Maximum cursor length: the longest volume name after escaping, plus a margin.
 const CURSOR_BYTES_MAX: usize = 40_000;

@@ -9,9 +9,8 @@ use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 use tracing::debug;
 
-use super::Cluster;
+use super::{Cluster, fan_out};
 use crate::limits::NODE_DEADLINE;
-use crate::overview::fan_out;
 
 /// An event is dropped after this many nodes have not taken it.
 const ATTEMPTS_MAX: usize = 3;

@@ -12,9 +12,8 @@ use nbd_rpc::v1;
 use nbd_service::ClusterConfig;
 use tokio::time::Instant;
 
-use super::{CallError, Cluster};
+use super::{CallError, Cluster, fan_out};
 use crate::limits::LIST_DEADLINE;
-use crate::overview::fan_out;
 
 /// The shards that were known at one moment.
 #[derive(Debug, Clone)]

@@ -14,9 +14,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::input::{Params, Segments};
-use crate::cluster::{CallError, Route};
+use crate::cluster::{CallError, Route, fan_out};
 use crate::limits::PAGE_MAX;
-use crate::overview::fan_out;
 use crate::paging::{cursor, merge_shards};
 use crate::service::problem::{ErrorResponse, require_any_shard};
 use crate::service::scope::Scope;

@@ -16,8 +16,8 @@ use super::input::{Params, Segments};
 use super::{
     events, nodes, operations, placement, sessions, shards, summary, upgrade, volume_list,
 };
+use crate::cluster::fan_out;
 use crate::limits::PAGE_MAX;
-use crate::overview::fan_out;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 

@@ -9,7 +9,8 @@ use nbd_model::{EventKind, FormatLevel, ShardId};
 use nbd_rpc::v1;
 
 use super::input::Params;
-use crate::overview::{Overview, fan_out};
+use crate::cluster::fan_out;
+use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 use crate::service::state::Api;

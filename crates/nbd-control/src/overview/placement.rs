@@ -7,9 +7,9 @@ use nbd_model::{ClusterMap, MapNode, NodeName, ShardId, Term};
 use nbd_rpc::v1;
 use nbd_rpc::v1::planned_action::Kind;
 
-use super::{Overview, fan_out, member, members, node_of};
+use super::{Overview, member, members, node_of};
 use crate::cluster::map::MAP_SHARD;
-use crate::cluster::{CallError, Cluster};
+use crate::cluster::{CallError, Cluster, fan_out};
 use crate::limits::{FAMILY_PERCENT_MAX, NODE_DEADLINE};
 
 impl Overview {

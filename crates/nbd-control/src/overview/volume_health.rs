@@ -12,8 +12,8 @@ use nbd_rpc::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Overview, fan_out};
-use crate::cluster::Cluster;
+use super::Overview;
+use crate::cluster::{Cluster, fan_out};
 use crate::limits::{OWN_HEALTH_PER_SECOND, QUICK_NODE_DEADLINE, SHARED_HEALTH_AGE_MAX};
 
 /// The fields are those of [`nbd_api::Shard`].

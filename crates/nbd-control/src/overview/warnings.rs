@@ -25,8 +25,6 @@ use nbd_api::{HealthWarning, WarningKind};
 use nbd_rpc::v1;
 
 use super::Overview;
-use crate::cluster::Cluster;
-use crate::tokens::Tokens;
 
 impl Overview {
     /// All warnings, the most urgent kinds first.
@@ -54,15 +52,6 @@ impl Overview {
         warnings.extend(versions::mixed(self));
         warnings.extend(level::pending(self));
         warnings
-    }
-
-    /// Lets the warnings also cover the TLS directory and the token file of this control API.
-    pub(crate) fn with_own_files(self, cluster: &Cluster, tokens: Option<&Tokens>) -> Self {
-        let token_file_error = tokens.and_then(Tokens::reload_error);
-        let own_tls = cluster.id_search().cluster().security().status();
-        let lacks_token_file = tokens.is_none();
-        let has_project_tokens = tokens.is_some_and(Tokens::has_projects);
-        Self { own_tls, token_file_error, lacks_token_file, has_project_tokens, ..self }
     }
 
     /// The nodes that answer, with their replies.

@@ -7,6 +7,7 @@ use nbd_api::ClusterHealth;
 use super::sealing;
 use super::state::Api;
 use crate::overview::{AccessView, Overview};
+use crate::tokens::Tokens;
 use crate::{jobs, notifications, repositories};
 
 impl Api {
@@ -20,15 +21,19 @@ impl Api {
 /// Collects all that health needs. The control APIs are asked at the same time as the nodes, so
 /// a dead machine delays the answer only once.
 pub(crate) async fn survey(api: &Api, time: Duration) -> Overview {
-    let (overview, access) = tokio::join!(Overview::with_plan(&api.cluster, time), access(api));
-    let mut overview = overview.with_own_files(&api.cluster, api.tokens.as_ref());
+    let (mut overview, access) = tokio::join!(Overview::with_plan(&api.cluster, time), access(api));
+    overview.own_tls = api.cluster.id_search().cluster().security().status();
+    overview.token_file_error = api.tokens.as_ref().and_then(Tokens::reload_error);
     let recorded = api.access_record().map(|record| record.tokens()).unwrap_or_default();
-    overview.has_project_tokens |= recorded.iter().any(|token| token.project.is_some());
+    overview.has_project_tokens = api.tokens.as_ref().is_some_and(Tokens::has_projects)
+        || recorded.iter().any(|token| token.project.is_some());
     let sources =
         [jobs::warnings, repositories::warnings, notifications::warnings, sealing::warnings];
     overview.of_records.extend(sources.iter().flat_map(|warnings| warnings(api)));
     overview.of_records.extend(api.records.warnings());
-    Overview { access, lacks_token_file: !api.uses_tokens(), ..overview }
+    overview.lacks_token_file = !api.uses_tokens();
+    overview.access = access;
+    overview
 }
 
 async fn access(api: &Api) -> Option<AccessView> {

@@ -17,9 +17,8 @@ use super::snapshots::{Position, fetch, id_of};
 use super::state::{Deadline, now_ms};
 use super::views::{Found, id_text, snapshot_view, volume_view};
 use super::volumes::{check_managed, labelled};
-use crate::cluster::{CallError, Conflict, Route};
+use crate::cluster::{CallError, Conflict, Route, fan_out};
 use crate::limits::{GROUP_EXTRA_TIME, OVERVIEW_DEADLINE};
-use crate::overview::fan_out;
 use crate::paging::{cursor, merge_shards};
 
 /// The most items that a shard returns at a time.

@@ -12,8 +12,9 @@ use nbd_service::workers::run_blocking;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cluster::fan_out;
 use crate::limits::{CONFIRMATION_WAIT, NODE_DEADLINE};
-use crate::overview::{Overview, fan_out};
+use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 
