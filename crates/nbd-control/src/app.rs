@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_health::cluster::Cluster;
 use nbd_rpc::{OwnRole, Security};
 use nbd_service::http::{HTTP_CONNECTIONS_MAX, serve_http};
 use nbd_service::listen::{BoundListener, ListenError, bind};
@@ -27,7 +28,6 @@ use nbd_service::trace::{HttpTraces, Service, Tracer, traced};
 use nbd_service::{Readiness, Shutdown};
 use tracing::{error, info, warn};
 
-use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::http::router;
 use crate::service::access::needs_certificate;

@@ -1,22 +1,10 @@
 //! The control API: manages volumes and the cluster with JSON over HTTP.
 //!
-//! It translates HTTP requests into calls to the replicas' `Control` and `Admin` services. It also
-//! runs backup jobs and sends notifications. Shard 0 has their state, so any number of processes
-//! can run side by side. The service contains no storage or Raft logic.
-//!
-//! ```text
-//!  HTTP ──▶ http::guard ──▶ a handler ──▶ cluster ──▶ any replica of the shard ──▶ its leader
-//!           auth, audit     checks input  retries during elections        (gRPC)
-//!                              │
-//!                              ├─▶ paging: the lists of all shards, merged
-//!                              └─▶ overview ──▶ operations: derived from the cluster's state
-//! ```
+//! It translates HTTP requests into calls to the replicas, which [`nbd_health`] makes and judges.
+//! It also runs backup jobs and sends notifications. Shard 0 has their state, so any number of
+//! processes can run side by side. The service contains no storage or Raft logic.
 //!
 //! - [`config`], [`limits`]: settings, limits and timeouts.
-//! - `cluster`: the gRPC client for shards and nodes.
-//! - `overview`: a snapshot of shards and nodes, and their health.
-//! - `operations`: long-running operations, derived from an overview.
-//! - `paging`: pagination across shards.
 //! - `tokens`: bearer tokens and roles.
 //! - `repositories`, `jobs`, `restores`: the cluster's own backups, which run in `copies`.
 //! - `notifications`: sends the problems of health to receivers.
@@ -31,15 +19,11 @@ pub mod config;
 pub mod limits;
 pub mod program;
 
-mod cluster;
 mod copies;
 mod http;
 mod jobs;
 mod metrics;
 mod notifications;
-mod operations;
-mod overview;
-mod paging;
 mod repositories;
 mod restores;
 mod service;

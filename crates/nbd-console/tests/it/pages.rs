@@ -236,6 +236,7 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             frame: frame(),
             stop: from_value(json!({"ok": true, "nodes": [], "blockers": []})).unwrap(),
             balancers: vec![from_value(balancer).unwrap()],
+            plan: from_value(plan(text)).unwrap(),
             nodes: from_value(list(json!([node(text)]))).unwrap(),
         },
         &OperationsPage {

@@ -49,9 +49,9 @@ mod tests {
     use nbd_service::{ClusterConfig, LiveCluster, Shutdown};
 
     use super::*;
-    use crate::cluster::Cluster;
     use crate::config::tests::CLUSTER;
     use crate::tokens::Tokens;
+    use nbd_health::cluster::Cluster;
 
     const ADMIN: &str = "0123456789abcdef0123456789abcdef";
 

@@ -3,11 +3,11 @@
 use nbd_api::ClusterAddresses;
 use nbd_ca::Role;
 use nbd_copy::{NbdServers, Preference};
+use nbd_health::cluster::map::MAP_SHARD;
+use nbd_health::overview::Overview;
 use nbd_service::{ClusterConfig, HostPort};
 use nbd_tls::{Mode, Tls};
 
-use crate::cluster::map::MAP_SHARD;
-use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 

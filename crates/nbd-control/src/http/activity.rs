@@ -8,12 +8,12 @@ use axum::extract::State;
 use nbd_api::{
     Activity, ClusterActivity, IoCounts, Page, RecentIo, RecentRequests, VolumeActivity,
 };
+use nbd_health::cluster::{CallError, Cluster, Route};
+use nbd_health::overview::members;
 use nbd_rpc::latency::Histogram;
 use nbd_rpc::v1;
 
 use super::input::{self, Params, Segments};
-use crate::cluster::{CallError, Cluster, Route};
-use crate::overview::members;
 use crate::service::problem::{ErrorResponse, require_any_shard};
 use crate::service::redirects::by_name;
 use crate::service::scope::Scope;

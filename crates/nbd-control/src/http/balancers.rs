@@ -6,12 +6,12 @@ use axum::Json;
 use axum::extract::{Request, State};
 use nbd_api::{Balancer, ClusterAddresses, Page};
 use nbd_ca::{AccessRecord, Addresses, Role};
+use nbd_health::overview::Overview;
 use nbd_model::ShardId;
 use nbd_service::http::PeerCertificate;
 
 use super::browser::{Origin, host_of};
 use super::input::Params;
-use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 

@@ -8,6 +8,8 @@ use axum::{Extension, Json};
 use nbd_api::access::{AdoptCa, Certificates, ControlProcess, Revoked, RotateCa, Rotation};
 use nbd_api::enrolment::CaKeys;
 use nbd_api::{BalancerState, ProblemType};
+use nbd_health::cluster::map::MAP_SHARD;
+use nbd_health::overview::Overview;
 use nbd_model::EventKind;
 use nbd_model::cluster_map::is_loopback;
 use nbd_rpc::v1::Event;
@@ -16,8 +18,6 @@ use nbd_service::http::PeerCertificate;
 use nbd_service::workers::run_blocking;
 
 use super::input::{Body, Params, Segments};
-use crate::cluster::map::MAP_SHARD;
-use crate::overview::Overview;
 use crate::service::access::check_majorities;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;

@@ -2,11 +2,11 @@
 
 use axum::Json;
 use nbd_api::{ChangedRange, Changes, RangeKind};
+use nbd_health::cluster::CallError;
 use nbd_model::limits::CHUNK_BYTES;
 use nbd_rpc::v1;
 
 use super::input::{Params, Segments};
-use crate::cluster::CallError;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 use crate::service::snapshots::{find, own_id};

@@ -6,14 +6,14 @@ use nbd_api::claims::{
     EMPTIED_BYTES, EMPTYING_LABEL, KEPT_LABELS, KEPT_SCHEDULE_LABEL, KEPT_UNTIL_LABEL,
 };
 use nbd_api::{DELETED_LABEL, Timestamp, Volume};
+use nbd_health::cluster::CallError;
+use nbd_health::overview::placement::fetch_plan;
+use nbd_health::paging::merge_shards;
 use nbd_model::ShardId;
 use nbd_rpc::v1;
 
 use super::volume_list::{Listed, listed};
 use super::volumes::set_schedule;
-use crate::cluster::CallError;
-use crate::overview::placement::fetch_plan;
-use crate::paging::merge_shards;
 use crate::service::problem::{ErrorResponse, incomplete};
 use crate::service::scope::Scope;
 use crate::service::state::{Deadline, now_ms};
@@ -54,7 +54,7 @@ pub(super) async fn list(
     let order = v1::VolumeOrder::Name.into();
     let request = v1::ListVolumesRequest { prefix, labels, order, ..Default::default() };
     let name = |listed: &Listed| listed.volume.name.clone();
-    let fetch = |route: crate::cluster::Route, after: Option<String>, limit| {
+    let fetch = |route: nbd_health::cluster::Route, after: Option<String>, limit| {
         let (cluster, time) = (api.cluster.clone(), api.list_deadline());
         let after = after.map(|name| v1::VolumePosition { name, value: 0 });
         let request = v1::ListVolumesRequest { after, limit, ..request.clone() };

@@ -5,14 +5,14 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_access::Permission;
 use nbd_api::{Operation, PREFIX, ProblemType, RollbackVolume, RolledBack};
+use nbd_health::cluster::{CallError, Conflict};
+use nbd_health::operations::flatten;
 use nbd_model::limits::{SNAPSHOT_NAME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_model::{EventKind, ShardId};
 use nbd_rpc::v1::{self, Event};
 
 use super::input::{Body, Fields, Params, Segments};
 use super::location::{percent_encode, with_location};
-use crate::cluster::{CallError, Conflict};
-use crate::operations::flatten;
 use crate::service::export_name::{self, Export};
 use crate::service::idempotency::IdempotencyKey;
 use crate::service::problem::{ErrorResponse, incomplete};

@@ -7,14 +7,14 @@ use axum::{Extension, Json};
 use nbd_api::enrolment::{Enrol, Enrolled, NewMachine, PublicCa, Secret};
 use nbd_api::{ProblemType, Timestamp};
 use nbd_ca::AccessRecord;
+use nbd_health::cluster::map::MAP_SHARD;
+use nbd_health::overview::Overview;
 use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 use nbd_service::http::Encrypted;
 
 use super::balancers;
 use super::input::{Body, Params};
-use crate::cluster::map::MAP_SHARD;
-use crate::overview::Overview;
 use crate::service::access::{check_majorities, no_record};
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;

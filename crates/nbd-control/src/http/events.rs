@@ -2,13 +2,13 @@
 
 use axum::Json;
 use nbd_api::{Event, Events, Node, NodeState, Timestamp};
+use nbd_health::cluster::history::Gathered;
+use nbd_health::paging::cursor;
 use nbd_model::EventKind;
 use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
 use super::input::Params;
-use crate::cluster::history::Gathered;
-use crate::paging::cursor;
 use crate::service::events::micros;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;

@@ -240,6 +240,7 @@ fn shard() -> Shard {
     };
     Shard {
         shard: 0,
+        copies: Some(ShardCopies { working: 3, wanted: 3 }),
         parent: None,
         health: HealthStatus::Ok,
         reason: None,

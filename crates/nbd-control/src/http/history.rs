@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use nbd_api::{Capacity, History, HistoryPoint, HistoryRange, RecentIo, RecentRequests, Timestamp};
+use nbd_health::overview::Overview;
 use nbd_model::ShardId;
 use nbd_rpc::history::PERIODS;
 use nbd_rpc::latency::Histogram;
@@ -12,7 +13,6 @@ use nbd_rpc::v1;
 use super::events::require_any_node;
 use super::input::{Params, Segments};
 use super::volume_list;
-use crate::overview::Overview;
 use crate::service::problem::{ErrorResponse, require_any_shard};
 use crate::service::scope::Scope;
 use crate::service::state::{Api, now_ms};

@@ -10,12 +10,12 @@ use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use nbd_api::ProblemType;
+use nbd_health::cluster::AllShards;
 use nbd_model::ShardId;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 pub(crate) use self::fields::Fields;
-use crate::cluster::AllShards;
 use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, BODY_BYTES_MAX, QUOTE_CHARS_MAX};
 use crate::service::problem::{ErrorResponse, shortened};
 
@@ -140,7 +140,7 @@ impl Params {
     pub(crate) fn cursor<P: DeserializeOwned>(&self) -> Result<Option<P>, ErrorResponse> {
         let Some(text) = self.one("cursor") else { return Ok(None) };
         let detail = "is not a valid cursor for this list";
-        let cursor = crate::paging::parse_cursor(text);
+        let cursor = nbd_health::paging::parse_cursor(text);
         cursor.map(Some).ok_or_else(|| ErrorResponse::malformed("cursor", detail))
     }
 

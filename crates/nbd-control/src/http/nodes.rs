@@ -8,14 +8,14 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use nbd_api::{Node, NodeDiagnostics, NodeState, Operation, PREFIX, Page, StopCheck, WriteStage};
+use nbd_health::cluster::CallError;
+use nbd_health::operations::OperationId;
+use nbd_health::overview::Overview;
 use nbd_model::{EventKind, NodeName, ShardId};
 use nbd_rpc::v1::{self, Event};
 
 use super::input::{Params, Segments};
 use super::location::{percent_encode, with_location};
-use crate::cluster::CallError;
-use crate::operations::OperationId;
-use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 use crate::service::state::Api;

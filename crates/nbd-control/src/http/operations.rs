@@ -9,6 +9,8 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use nbd_api::{
     Operation, OperationEvent, OperationEventKind, OperationKind, OperationState, Page, ProblemType,
 };
+use nbd_health::operations::OperationId;
+use nbd_health::overview::Overview;
 use nbd_model::EventKind;
 use nbd_service::tasks;
 use tokio::sync::mpsc;
@@ -20,8 +22,6 @@ use super::placement::set_leaving;
 use super::shards::remove;
 use crate::limits::{STREAM_KEEPALIVE, STREAMS_MAX, WATCH_INTERVAL};
 use crate::metrics::OpenStream;
-use crate::operations::OperationId;
-use crate::overview::Overview;
 use crate::service::operations::{fetch_operation, find_operation, recorded};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;

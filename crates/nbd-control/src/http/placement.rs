@@ -10,6 +10,10 @@ use axum::response::Response;
 use nbd_api::{
     ClusterSettings, Node, Operation, PREFIX, Placement, Plan, UpdateCluster, UpdateNode,
 };
+use nbd_health::cluster::CallError;
+use nbd_health::cluster::map::MAP_SHARD;
+use nbd_health::operations::OperationId;
+use nbd_health::overview::placement::{fetch_plan, volume_policy};
 use nbd_model::cluster_map::REPLICAS_MAX;
 use nbd_model::{ClusterMap, EventKind, NodeName, ObstacleKind, Zone};
 use nbd_rpc::v1::{self, Event};
@@ -19,11 +23,7 @@ use tokio::time::{sleep, timeout};
 use super::input::{Body, Fields, Params, Segments};
 use super::location::with_location;
 use super::nodes::{self, unknown};
-use crate::cluster::CallError;
-use crate::cluster::map::MAP_SHARD;
 use crate::limits::REPLACE_AFTER_SECONDS;
-use crate::operations::OperationId;
-use crate::overview::placement::{fetch_plan, volume_policy};
 use crate::service::operations::fetch_operation;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;

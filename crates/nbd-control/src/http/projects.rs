@@ -4,12 +4,12 @@ use axum::Json;
 use nbd_access::Project;
 use nbd_api::Page;
 use nbd_api::project::{ProjectUse, UpdateProject};
+use nbd_health::cluster::map::MAP_SHARD;
 use nbd_model::EventKind;
 use nbd_rpc::v1::{self, Event};
 use nbd_service::ByteSize;
 
 use super::input::{Body, Params, Segments};
-use crate::cluster::map::MAP_SHARD;
 use crate::service::problem::ErrorResponse;
 use crate::service::projects::Projects;
 use crate::service::scope::Scope;

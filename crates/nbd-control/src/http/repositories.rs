@@ -5,12 +5,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use nbd_api::repository::{AddRepository, BackedUpVolume, Backup, Repository, RestoreVolume};
 use nbd_api::{Operation, PREFIX, Page};
+use nbd_health::paging::cursor;
 use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
 
 use super::input::{Body, Params, Segments};
 use super::location::with_location;
 use super::volume_list::labels_of;
-use crate::paging::cursor;
 use crate::repositories::search::{self, Found, Summary, Wanted};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::{Scope, restricted};

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use nbd_api::restart::{RestartMachine, RestartOrdered, RestartStatus, RunningProcess};
+use nbd_health::cluster::map::MAP_SHARD;
+use nbd_health::overview::Overview;
 use nbd_model::EventKind;
 use nbd_rpc::v1::{self, Event};
 
 use super::input::{Body, Params};
-use crate::cluster::map::MAP_SHARD;
-use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 use crate::service::state::{Api, now_ms};

@@ -9,11 +9,11 @@
 use std::collections::HashSet;
 
 use nbd_access::{Labels, Permission, Principal, Rule};
+use nbd_health::cluster::{CallError, Route};
 use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{CallError, Route};
 use crate::limits::{PAGE_MAX, REATTACH_POLL, REATTACH_WAIT};
 use crate::service::scope::Scope;
 use crate::service::views::id_of_bytes;

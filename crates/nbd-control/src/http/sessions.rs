@@ -8,15 +8,15 @@ use axum::http::StatusCode;
 use nbd_access::Principal;
 use nbd_api::time::from_millis;
 use nbd_api::{Attachment, Fenced, LostSession, Page, Session, Timestamp, Writer, Writers};
+use nbd_health::cluster::{CallError, Route, fan_out};
+use nbd_health::paging::{cursor, merge_shards};
 use nbd_model::{EventKind, ShardId, WriterId};
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::input::{Params, Segments};
-use crate::cluster::{CallError, Route, fan_out};
 use crate::limits::PAGE_MAX;
-use crate::paging::{cursor, merge_shards};
 use crate::service::problem::{ErrorResponse, require_any_shard};
 use crate::service::scope::Scope;
 use crate::service::snapshots::id_of_export;
@@ -185,7 +185,7 @@ async fn leaders(api: &Scope, sessions: &[(ShardId, v1::SessionView)]) -> Vec<(S
         let cluster = api.cluster.clone();
         async move {
             let reply = cluster.shard(shard, time).await.ok()?;
-            Some((shard, crate::overview::leader(&reply)?))
+            Some((shard, nbd_health::overview::leader(&reply)?))
         }
     });
     replies.await.into_iter().flatten().collect()

@@ -10,6 +10,10 @@ use axum::response::Response;
 use nbd_api::{
     AddMember, GiveUpShard, Operation, PREFIX, Page, ReplaceMember, Shard, TransferLeadership,
 };
+use nbd_health::cluster::map::MAP_SHARD;
+use nbd_health::cluster::{CallError, Cluster, Conflict};
+use nbd_health::operations::OperationId;
+use nbd_health::overview::{Overview, leader, members, node_of};
 use nbd_model::{ClusterMap, EventKind, NodeName, ShardId};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::HostPort;
@@ -18,11 +22,7 @@ use tokio::time::Instant;
 
 use super::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use super::location::with_location;
-use crate::cluster::map::MAP_SHARD;
-use crate::cluster::{CallError, Cluster, Conflict};
 use crate::limits::{GIVE_UP_DEADLINE, NODE_DEADLINE, SHARD_START_MAX, SPLIT_DEADLINE};
-use crate::operations::OperationId;
-use crate::overview::{Overview, leader, members, node_of};
 use crate::service::problem::{ErrorResponse, incomplete, require_any_shard};
 use crate::service::scope::Scope;
 use crate::service::state::{Api, Deadline};
@@ -131,7 +131,7 @@ pub(super) async fn transfer(
             replica
         }
     };
-    let to = crate::overview::member(&status, replica).map_or("", node_of);
+    let to = nbd_health::overview::member(&status, replica).map_or("", node_of);
     let message = format!("asked {to} to lead shard {shard}");
     api.record(Event::of(EventKind::TransferStarted, message).of_node(to).of_shard(shard));
     let mut sent = None::<Instant>;
@@ -389,7 +389,7 @@ async fn known_member(
 ) -> Result<u64, ErrorResponse> {
     let replica = input::replica(replica)?;
     let status = api.cluster.shard(shard, deadline.left()).await?;
-    if crate::overview::member(&status, replica).is_none() {
+    if nbd_health::overview::member(&status, replica).is_none() {
         return Err(ErrorResponse::not_found(format!("shard {shard} has no replica {replica}")));
     }
     Ok(replica)

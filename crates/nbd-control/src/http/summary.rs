@@ -6,9 +6,9 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use nbd_api::{Cluster, ClusterHealth, HealthStatus};
+use nbd_health::overview::Overview;
 
 use super::input::Params;
-use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 

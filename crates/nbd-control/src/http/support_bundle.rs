@@ -10,13 +10,13 @@ use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use nbd_api::text::visible;
 use nbd_api::{NodeDiagnostics, ProblemType, Timestamp};
+use nbd_health::cluster::fan_out;
 use serde::Serialize;
 
 use super::input::{Params, Segments};
 use super::{
     events, nodes, operations, placement, sessions, shards, summary, upgrade, volume_list,
 };
-use crate::cluster::fan_out;
 use crate::limits::PAGE_MAX;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;

@@ -8,12 +8,12 @@ use axum::Json;
 use axum::extract::State;
 use nbd_api::time::from_millis;
 use nbd_api::{PlainClient, PlainConnections, ProcessKind, TlsProcess, TlsSettings, TlsStatus};
+use nbd_health::cluster::{CallError, Cluster, Route};
+use nbd_health::overview::Overview;
 use nbd_rpc::v1;
 use tokio::time::Instant;
 
 use super::input::Params;
-use crate::cluster::{CallError, Cluster, Route};
-use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 use crate::service::views::id_of_bytes;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use nbd_api::{Upgrade, UpgradeBlocker};
+use nbd_health::cluster::fan_out;
+use nbd_health::overview::Overview;
 use nbd_model::{EventKind, FormatLevel, ShardId};
 use nbd_rpc::v1;
 
 use super::input::Params;
-use crate::cluster::fan_out;
-use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 use crate::service::state::Api;

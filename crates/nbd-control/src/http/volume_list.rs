@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use axum::Json;
 use nbd_access::Principal;
 use nbd_api::{HealthStatus, ListedVolume, Page};
+use nbd_health::paging::{cursor, merge_shards};
 use nbd_model::ShardId;
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
@@ -14,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use super::input::Params;
 use crate::limits::OVERVIEW_DEADLINE;
-use crate::paging::{cursor, merge_shards};
 use crate::service::problem::{ErrorResponse, require_any_shard};
 use crate::service::scope::Scope;
 use crate::service::views::{self, parent_view, usage, volume_view};

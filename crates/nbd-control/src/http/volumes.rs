@@ -11,6 +11,7 @@ use nbd_api::{
     CopyKind, CreateVolume, PREFIX, ProblemReason, ProblemType, ResizeVolume, TraceVolume, Traced,
     UpdateVolume, Volume, VolumeDetails,
 };
+use nbd_health::cluster::{CallError, Conflict};
 use nbd_model::limits::DESCRIPTION_BYTES_MAX;
 use nbd_model::{EventKind, LimitsChange, ShardId};
 use nbd_rpc::v1::{self, Event};
@@ -20,7 +21,6 @@ use super::input::{Body, Fields, Params, Segments};
 use super::location::{percent_encode, with_location};
 use super::revocation::Revocation;
 use super::{claims, clones};
-use crate::cluster::{CallError, Conflict};
 use crate::jobs;
 use crate::limits::TRACED_MAX;
 use crate::service::events::name_beside;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use nbd_api::ClusterHealth;
+use nbd_health::overview::{AccessView, Overview};
 
 use super::sealing;
 use super::state::Api;
-use crate::overview::{AccessView, Overview};
 use crate::tokens::Tokens;
 use crate::{jobs, notifications, repositories};
 

@@ -1,12 +1,12 @@
 //! Finds an operation by its id, for a caller.
 
 use nbd_api::Operation;
+use nbd_health::operations::{OperationId, flatten};
+use nbd_health::overview::Overview;
 
 use super::problem::ErrorResponse;
 use super::scope::Scope;
 use super::volumes::find;
-use crate::operations::{OperationId, flatten};
-use crate::overview::Overview;
 use crate::{jobs, restores};
 
 /// The backups and restores that the caller may see, also those that have ended recently.

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_health::cluster::map::MAP_SHARD;
+use nbd_health::cluster::{CallError, Cluster};
 use nbd_model::cluster_map::CONTROL_SILENCE_MAX;
 use nbd_rpc::v1;
 use serde::Serialize;
@@ -13,9 +15,6 @@ use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error};
-
-use crate::cluster::map::MAP_SHARD;
-use crate::cluster::{CallError, Cluster};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 

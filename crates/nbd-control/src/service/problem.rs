@@ -1,10 +1,10 @@
 //! The errors of requests, as problem details (RFC 9457).
 
 use nbd_api::{FieldProblem, Problem, ProblemReason, ProblemType};
+use nbd_health::cluster::{CallError, Conflict};
 use nbd_model::ShardId;
 use nbd_service::ByteSize;
 
-use crate::cluster::{CallError, Conflict};
 use crate::limits::{DETAIL_CHARS_MAX, QUOTE_CHARS_MAX};
 
 /// Why a request has failed.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use nbd_api::ProblemType;
 use nbd_api::project::ProjectUse;
+use nbd_health::cluster::{CallError, Cluster, Route};
 use nbd_model::ShardId;
 use nbd_model::quota::{Amount, project_of};
 use nbd_rpc::v1;
@@ -12,7 +13,6 @@ use nbd_service::ByteSize;
 
 use super::problem::ErrorResponse;
 use super::state::Api;
-use crate::cluster::{CallError, Cluster, Route};
 
 /// The projects that have a quota or a volume.
 #[derive(Debug, Default)]

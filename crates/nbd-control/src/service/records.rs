@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nbd_api::{HealthWarning, ProblemType, WarningKind};
+use nbd_health::cluster::map::MAP_SHARD;
 use nbd_model::ClusterMap;
 use nbd_model::cluster_map::{RECORD_BYTES_MAX, RecordKind};
 use nbd_rpc::v1;
@@ -14,7 +15,6 @@ use serde::de::DeserializeOwned;
 
 use super::problem::ErrorResponse;
 use super::state::Api;
-use crate::cluster::map::MAP_SHARD;
 
 const NAME_BYTES_MAX: usize = 32;
 

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use nbd_health::cluster::{CallError, Cluster, Conflict, Route};
 use nbd_model::redirect::protocol::{self, Publication, Shards};
 use nbd_model::redirect::{Answer, Side};
 use nbd_model::{NameHolder, Redirect, RedirectStep, ShardId, VolumeId};
@@ -13,7 +14,6 @@ use nbd_rpc::v1;
 use nbd_service::tasks::TaskSet;
 
 use super::state::{Api, Deadline, now_ms};
-use crate::cluster::{CallError, Cluster, Conflict, Route};
 use crate::limits::SHARDS_AT_ONCE;
 
 /// A home shard that only elects a leader answers sooner.

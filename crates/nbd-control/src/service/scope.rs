@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use nbd_access::{Principal, Project};
 use nbd_api::{ProblemReason, ProblemType};
+use nbd_health::cluster::{CallError, Conflict};
 
 use super::problem::ErrorResponse;
 use super::state::Api;
-use crate::cluster::{CallError, Conflict};
 
 /// The API as one caller sees it.
 #[derive(Debug, Clone)]

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_api::{CreateSnapshotGroup, Labels, Page, SnapshotGroup};
+use nbd_health::cluster::{CallError, Conflict, Route, fan_out};
+use nbd_health::paging::{cursor, merge_shards};
 use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
 use nbd_model::{EventKind, ShardId, VolumeId};
 use nbd_rpc::v1::{self, Event};
@@ -17,9 +19,7 @@ use super::snapshots::{Position, fetch, id_of};
 use super::state::{Deadline, now_ms};
 use super::views::{Found, id_text, snapshot_view, volume_view};
 use super::volumes::{check_managed, labelled};
-use crate::cluster::{CallError, Conflict, Route, fan_out};
 use crate::limits::{GROUP_EXTRA_TIME, OVERVIEW_DEADLINE};
-use crate::paging::{cursor, merge_shards};
 
 /// The most items that a shard returns at a time.
 const PAGE_ITEMS: u32 = 1000;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use nbd_access::Permission;
 use nbd_api::{CopyKind, Snapshot, Timestamp};
+use nbd_health::cluster::{CallError, Cluster, Conflict, Route};
 use nbd_model::{EventKind, FormatLevel, ShardId, VolumeId, is_snapshot_name};
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,6 @@ use super::scope::Scope;
 use super::state::{Deadline, now_ms};
 use super::views::{Found, id_text, snapshot_view};
 use super::volumes::find_with;
-use crate::cluster::{CallError, Cluster, Conflict, Route};
 
 /// A position in a list of snapshots, and the content of a cursor. Ids grow with time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_ca::Authority;
+use nbd_health::cluster::Cluster;
+use nbd_health::overview::volume_health::RecentHealth;
 use nbd_service::{HostPort, Shutdown};
 use nbd_tls::Tls;
 use tokio::sync::Semaphore;
@@ -14,10 +16,8 @@ use super::access::AccessState;
 use super::peers::Peers;
 use super::records::Records;
 use super::sealing::Sealer;
-use crate::cluster::Cluster;
 use crate::config::HostName;
 use crate::limits::{LIST_DEADLINE, STREAMS_MAX};
-use crate::overview::volume_health::RecentHealth;
 use crate::tokens::Tokens;
 use crate::{copies, jobs, notifications, repositories};
 

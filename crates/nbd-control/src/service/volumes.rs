@@ -1,6 +1,8 @@
 //! Finds a volume by its name, or volumes by their labels.
 
 use nbd_access::{Labels, Permission};
+use nbd_health::cluster::CallError;
+use nbd_health::paging::{Merged, merge_shards};
 use nbd_model::ShardId;
 use nbd_rpc::v1;
 
@@ -8,8 +10,6 @@ use super::problem::{ErrorResponse, incomplete};
 use super::redirects;
 use super::scope::Scope;
 use super::state::{Api, Deadline};
-use crate::cluster::CallError;
-use crate::paging::{Merged, merge_shards};
 
 /// Finds a volume that the caller manages.
 pub(crate) async fn find(

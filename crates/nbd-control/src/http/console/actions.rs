@@ -8,6 +8,7 @@ use axum::{Extension, Json};
 use nbd_api::{ProblemType, Snapshot, VolumeDetails};
 use nbd_console::access_pages::{NO_RECORD, Receipt, ReceiptPage};
 use nbd_console::{Action, Bulk, FormPage, FormValues, Frame, PAGE_ROWS, Upkeep, link};
+use nbd_health::overview::{leader, members, node_of};
 use nbd_rpc::v1;
 use serde_json::Map;
 
@@ -24,7 +25,6 @@ use crate::http::{
     clones, invitations, naming, nodes, operations, placement, sessions, shards, snapshot_groups,
     snapshots, volumes,
 };
-use crate::overview::{leader, members, node_of};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 use crate::service::state::Api;

@@ -11,12 +11,12 @@ use nbd_api::ProblemType;
 use nbd_api::repository::Backup;
 use nbd_console::upkeep_pages::{BackupsPage, LastBackup, LastBackups, VolumeBackupsPage};
 use nbd_console::{Frame, PAGE_ROWS, REFRESH_HEADER};
+use nbd_health::paging::cursor;
 
 use super::common::{Answer, html, survey, with_health};
 use super::values::{params, required};
 use crate::http::input::Params;
 use crate::http::{jobs, volume_list};
-use crate::paging::cursor;
 use crate::repositories;
 use crate::repositories::search::{self, Found, Summary, Wanted};
 use crate::service::operations::recorded;

@@ -4,10 +4,10 @@ use std::fmt::Display;
 
 use axum::response::{Html, IntoResponse as _, Response};
 use nbd_console::Frame;
+use nbd_health::overview::Overview;
 
 use crate::http::summary;
 use crate::limits::OVERVIEW_DEADLINE;
-use crate::overview::Overview;
 use crate::service::health;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;

@@ -11,6 +11,7 @@ use nbd_console::pages::{
 };
 use nbd_console::upkeep_pages::{NotificationsPage, OperationPage, ProjectsPage};
 use nbd_console::{Frame, PAGE_ROWS, QUICK_REFRESH, REFRESH_HEADER, link};
+use nbd_health::overview::Overview;
 use nbd_model::ShardId;
 use nbd_model::limits::SNAPSHOTS_PER_VOLUME_MAX;
 use nbd_tls::Mode;
@@ -26,7 +27,6 @@ use crate::http::{
     volume_list, volumes,
 };
 use crate::limits::OVERVIEW_DEADLINE;
-use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 use crate::service::snapshot_groups;

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use nbd_ca::{AccessRecord, Authority};
+use nbd_health::cluster::map::MAP_SHARD;
 use nbd_model::{ClusterMap, EventKind};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::workers::run_blocking;
 
 use super::no_record;
-use crate::cluster::map::MAP_SHARD;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 

@@ -7,14 +7,14 @@ use nbd_api::access::{ControlProcess, IssuedCertificate, ProcessName, Revoked};
 use nbd_api::{BalancerState, ProcessKind};
 use nbd_api_client::{Client, Request, requests};
 use nbd_ca::AccessRecord;
+use nbd_health::cluster::fan_out;
+use nbd_health::overview::Overview;
 use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::fan_out;
 use crate::limits::{CONFIRMATION_WAIT, NODE_DEADLINE};
-use crate::overview::Overview;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 

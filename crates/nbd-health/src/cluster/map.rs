@@ -12,15 +12,15 @@ use super::{CallError, Cluster};
 use crate::limits::{FIRST_MAP_WAIT_MAX, HEDGE_DELAY};
 
 /// Its leader changes the map, and runs the planner.
-pub(crate) const MAP_SHARD: ShardId = ShardId(0);
+pub const MAP_SHARD: ShardId = ShardId(0);
 
 impl Cluster {
-    pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {
+    pub fn map(&self) -> Option<Arc<ClusterMap>> {
         self.inner.live.map()
     }
 
     /// The map, unless placement is manual.
-    pub(crate) fn followed_map(&self) -> Option<Arc<ClusterMap>> {
+    pub fn followed_map(&self) -> Option<Arc<ClusterMap>> {
         self.map().filter(|map| map.placement.follows_map())
     }
 
@@ -28,7 +28,7 @@ impl Cluster {
     ///
     /// Once it has had a current map, it asks nobody. Until then, the nodes must give the answer
     /// `needed`.
-    pub(crate) async fn await_access(&self, needed: Answer) -> Result<(), CallError> {
+    pub async fn await_access(&self, needed: Answer) -> Result<(), CallError> {
         let end = Instant::now() + self.deadline().min(FIRST_MAP_WAIT_MAX);
         let uses_files = || self.map().is_some_and(|map| map.access.is_none());
         while !self.inner.had_current_map.load(Ordering::Acquire) && !uses_files() {
@@ -48,7 +48,7 @@ impl Cluster {
     }
 
     /// Waits until the copy has a change, so that the caller's next request sees it.
-    pub(crate) async fn await_map(
+    pub async fn await_map(
         &self,
         version: u64,
         time: Duration,

@@ -18,14 +18,14 @@ use crate::cluster::{CallError, Cluster, Route, fan_out};
 const CURSOR_BYTES_MAX: usize = 40_000;
 
 /// Encodes a list position as an opaque cursor.
-pub(crate) fn cursor<P: Serialize>(sort_key: &P) -> String {
+pub fn cursor<P: Serialize>(sort_key: &P) -> String {
     // Serialization cannot fail, because positions hold only numbers and strings.
     let json = serde_json::to_vec(sort_key).unwrap_or_default();
     URL_SAFE_NO_PAD.encode(json)
 }
 
 /// Decodes a cursor. Returns `None` if it does not hold a valid `P`.
-pub(crate) fn parse_cursor<P: DeserializeOwned>(cursor: &str) -> Option<P> {
+pub fn parse_cursor<P: DeserializeOwned>(cursor: &str) -> Option<P> {
     if cursor.len() > CURSOR_BYTES_MAX {
         return None;
     }
@@ -34,14 +34,14 @@ pub(crate) fn parse_cursor<P: DeserializeOwned>(cursor: &str) -> Option<P> {
 
 /// One page of a merged list.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Merged<T> {
-    pub(crate) items: Vec<T>,
+pub struct Merged<T> {
+    pub items: Vec<T>,
     /// Whether more items follow this page.
-    pub(crate) more: bool,
+    pub more: bool,
     /// The number of shards in the list.
-    pub(crate) asked: usize,
+    pub asked: usize,
     /// Unreachable shards, whose items are missing.
-    pub(crate) missing: Vec<u32>,
+    pub missing: Vec<u32>,
 }
 
 /// The items fetched from one shard that are not merged yet.
@@ -55,9 +55,9 @@ struct ShardBuffer<T, P> {
     after: Option<P>,
 }
 
-/// Like [`merge`], for the shard `only` or for all shards. A split makes the page of all shards
+/// Like `merge`, for the shard `only` or for all shards. A split makes the page of all shards
 /// start over, and the cursors of earlier pages stay valid.
-pub(crate) async fn merge_shards<T, P, C>(
+pub async fn merge_shards<T, P, C>(
     cluster: &Cluster,
     only: Option<ShardId>,
     limit: usize,

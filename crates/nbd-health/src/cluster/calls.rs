@@ -92,7 +92,7 @@ macro_rules! calls {
     )*) => {
         impl Cluster {$(
             $(#[$doc])*
-            pub(crate) async fn $name(
+            pub async fn $name(
                 &self,
                 route: impl Into<Route>,
                 time: Duration,
@@ -189,7 +189,7 @@ calls! { Planner, planner, to, address, require_upgrade:
 impl Cluster {
     /// Like [`resize_volume`](Self::resize_volume), but sent at most once. A delayed duplicate
     /// could destroy data after the volume has grown again.
-    pub(crate) async fn shrink_volume(
+    pub async fn shrink_volume(
         &self,
         shard: ShardId,
         time: Duration,
@@ -210,7 +210,7 @@ impl Cluster {
     }
 
     /// Asks the node `name` at `grpc` to form a lost shard anew, without retries.
-    pub(crate) async fn give_up(
+    pub async fn give_up(
         &self,
         (name, grpc): (&str, &str),
         shard: ShardId,
@@ -246,7 +246,7 @@ impl Cluster {
     }
 
     /// Fetches the shard's status and caches the addresses of its members.
-    pub(crate) async fn shard(
+    pub async fn shard(
         &self,
         route: impl Into<Route>,
         time: Duration,
@@ -277,7 +277,7 @@ impl Cluster {
     ///
     /// # Errors
     /// A message that explains why there are none.
-    pub(crate) async fn diagnostics(
+    pub async fn diagnostics(
         &self,
         name: &str,
         grpc: &str,
@@ -301,7 +301,7 @@ impl Cluster {
     ///
     /// # Errors
     /// A message that explains why the node is unreachable.
-    pub(crate) async fn node(
+    pub async fn node(
         &self,
         name: &str,
         grpc: &str,

@@ -8,7 +8,7 @@ use nbd_rpc::v1::{self, FlattenWait};
 use super::OperationId;
 
 /// The operation of a flatten that has not ended.
-pub(crate) fn running(shard: ShardId, flatten: &v1::Flatten) -> Operation {
+pub fn running(shard: ShardId, flatten: &v1::Flatten) -> Operation {
     let message = match flatten.wait() {
         FlattenWait::Space => "a replica lacks disk space: the copy continues when you free some",
         FlattenWait::Resync => "waiting until a replica has finished its resync",
@@ -27,11 +27,7 @@ pub(crate) fn running(shard: ShardId, flatten: &v1::Flatten) -> Operation {
 }
 
 /// The operation of the volume `name`, which has this parent.
-pub(crate) fn of_volume(
-    shard: ShardId,
-    name: &str,
-    parent: Option<&v1::VolumeParent>,
-) -> Operation {
+pub fn of_volume(shard: ShardId, name: &str, parent: Option<&v1::VolumeParent>) -> Operation {
     let (state, message) = match parent.map(|parent| &parent.flatten) {
         Some(Some(flatten)) => return running(shard, flatten),
         Some(None) => {
@@ -43,7 +39,7 @@ pub(crate) fn of_volume(
 }
 
 /// The operation of a volume that does not exist.
-pub(crate) fn of_missing_volume(name: &str) -> Operation {
+pub fn of_missing_volume(name: &str) -> Operation {
     operation(name, None, OperationState::Ended, "the volume does not exist")
 }
 

@@ -15,7 +15,7 @@ use crate::limits::{FAMILY_PERCENT_MAX, NODE_DEADLINE};
 impl Overview {
     /// Like [`of_all`](Self::of_all), and asks the planner meanwhile. A silent planner is no error,
     /// because the overview has the state of its shard.
-    pub(crate) async fn with_plan(cluster: &Cluster, time: Duration) -> Self {
+    pub async fn with_plan(cluster: &Cluster, time: Duration) -> Self {
         let plan = async {
             cluster.map()?;
             fetch_plan(cluster, time).await.ok()
@@ -26,7 +26,7 @@ impl Overview {
 
     /// Asks for the largest family of each shard that is large enough for a warning. The cost
     /// depends on the number of volumes.
-    pub(crate) async fn ask_families(&mut self, cluster: &Cluster) {
+    pub async fn ask_families(&mut self, cluster: &Cluster) {
         let large = self.answering().filter(|(_, it)| self.outgrown(it, it.allocated).is_some());
         let large: Vec<_> = large.map(|(shard, _)| shard).collect();
         let replies = fan_out(large, |shard| {
@@ -51,7 +51,7 @@ impl Overview {
     }
 
     /// The map, unless placement is manual.
-    pub(crate) fn followed_map(&self) -> Option<&ClusterMap> {
+    pub fn followed_map(&self) -> Option<&ClusterMap> {
         self.map.as_deref().filter(|map| map.placement.follows_map())
     }
 
@@ -74,7 +74,7 @@ impl Overview {
     }
 
     /// The obstacles that waiting does not remove.
-    pub(crate) fn blockers(&self) -> impl Iterator<Item = &PlanObstacle> {
+    pub fn blockers(&self) -> impl Iterator<Item = &PlanObstacle> {
         self.plan.iter().flat_map(|plan| &plan.obstacles).filter(|it| it.needs_operator)
     }
 }
@@ -90,12 +90,12 @@ pub(super) fn intended_voters(reply: &v1::GetShardReply) -> Vec<String> {
 }
 
 /// Auto-create and the default size, unless the `cluster.toml` of a node decides them.
-pub(crate) fn volume_policy(map: &ClusterMap) -> Option<(bool, u64)> {
+pub fn volume_policy(map: &ClusterMap) -> Option<(bool, u64)> {
     let has_no_files = map.nodes.values().all(|node| node.flags.has_joined);
     has_no_files.then_some((map.policy.auto_create, map.policy.default_size))
 }
 
-pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan, CallError> {
+pub async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan, CallError> {
     let plan = cluster.get_plan(MAP_SHARD, time, v1::GetPlanRequest::default()).await?;
     let placement = match plan.placement() {
         v1::Placement::Unspecified | v1::Placement::Manual => Placement::Manual,

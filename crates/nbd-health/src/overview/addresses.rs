@@ -33,7 +33,7 @@ impl Overview {
     }
 
     /// The addresses for a client that has reached this control API at `api_host`.
-    pub(crate) fn client_addresses(&self, api_host: Option<&str>) -> ClusterAddresses {
+    pub fn client_addresses(&self, api_host: Option<&str>) -> ClusterAddresses {
         let listeners = Vec::from_iter(self.listeners());
         let requires_tls =
             listeners.iter().any(|it| it.tls.is_some_and(|tls| tls.clients_policy == "require"));

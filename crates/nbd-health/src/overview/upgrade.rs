@@ -8,7 +8,7 @@ use super::{Overview, members, node_of};
 
 impl Overview {
     /// Returns `None` if no shard answers.
-    pub(crate) fn upgrade(&self) -> Option<Upgrade> {
+    pub fn upgrade(&self) -> Option<Upgrade> {
         let levels = || self.answering().map(|(_, reply)| level_of(reply));
         let nodes = self.nodes.values().filter_map(|node| node.answer.as_ref().ok());
         let supported = nodes.map(|node| FormatLevel::reported(node.level_max));

@@ -17,7 +17,7 @@ const FORECAST_DAYS_MAX: f64 = 3650.0;
 
 impl Overview {
     /// The capacity without its largest volumes. `samples` are those of the last day, oldest first.
-    pub(crate) fn capacity(&self, samples: &[v1::Sample]) -> Capacity {
+    pub fn capacity(&self, samples: &[v1::Sample]) -> Capacity {
         let (mut nodes, mut missing_nodes) = (Vec::new(), Vec::new());
         for (name, view) in &self.nodes {
             let own = samples.iter().filter(|sample| sample.node == *name);

@@ -17,7 +17,7 @@ use crate::limits::BALANCER_SILENT_MS_MAX;
 
 impl Overview {
     /// The load balancers that run or are missing, by name.
-    pub(crate) fn balancers(&self) -> Vec<Balancer> {
+    pub fn balancers(&self) -> Vec<Balancer> {
         let known = self.reports().flat_map(|(_, reply)| &reply.known_balancers);
         list(known.filter(|it| is_up(it) || !self.has_left(&it.name)).cloned().collect())
     }

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 /// Why a call to a shard failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub(crate) enum CallError {
+pub enum CallError {
     /// No contact gave a definite reply in time.
     #[error("shard {shard} does not answer: {reason}")]
     Unavailable { shard: ShardId, reason: String },
@@ -28,7 +28,7 @@ pub(crate) enum CallError {
 
 /// How a call conflicts with the current state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Conflict {
+pub enum Conflict {
     VolumeExists,
     KeyReused,
     /// The name leads to this clone in another shard.

@@ -15,7 +15,7 @@ const VOTERS_MIN: usize = 3;
 
 impl Overview {
     /// `controls` has each enrolled machine, with its control API if that answers.
-    pub(crate) fn restart_status(
+    pub fn restart_status(
         &self,
         controls: &BTreeMap<String, Option<RunningProcess>>,
     ) -> RestartStatus {

@@ -12,14 +12,14 @@ pub(super) const FOLLOW_MAP: &str = "it takes the list from the cluster within s
 
 /// What health needs of the access record.
 #[derive(Debug)]
-pub(crate) struct AccessView {
-    pub(crate) revocation_number: u64,
-    pub(crate) rotation: RotationStep,
+pub struct AccessView {
+    pub revocation_number: u64,
+    pub rotation: RotationStep,
     /// Whether `nbd-kube` renews the certificates of the processes.
-    pub(crate) has_bundle: bool,
-    pub(crate) is_almost_full: bool,
+    pub has_bundle: bool,
+    pub is_almost_full: bool,
     /// The machines that `init` or `join` has set up, with the answers of their control APIs.
-    pub(crate) machines: Vec<(String, Result<ControlProcess, String>)>,
+    pub machines: Vec<(String, Result<ControlProcess, String>)>,
 }
 
 impl Overview {

@@ -45,7 +45,7 @@ impl Cluster {
 
     /// Waits until all shards have the ID, for at most `time`. They get it just after their raise
     /// to format level 2.
-    pub(crate) async fn await_id(&self, time: Duration) {
+    pub async fn await_id(&self, time: Duration) {
         let search = self.id_search();
         let found = async {
             while !search.is_done() {

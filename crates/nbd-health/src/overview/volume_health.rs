@@ -18,16 +18,16 @@ use crate::limits::{OWN_HEALTH_PER_SECOND, QUICK_NODE_DEADLINE, SHARED_HEALTH_AG
 
 /// The fields are those of [`nbd_api::Shard`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct VolumeHealth {
-    pub(crate) health: HealthStatus,
-    pub(crate) reason: Option<String>,
-    pub(crate) writable: Option<u64>,
-    pub(crate) leader: Option<String>,
+pub struct VolumeHealth {
+    pub health: HealthStatus,
+    pub reason: Option<String>,
+    pub writable: Option<u64>,
+    pub leader: Option<String>,
 }
 
 /// Finds the [`VolumeHealth`] of shards. Its lock is a leaf lock, never held across I/O.
 #[derive(Debug, Default)]
-pub(crate) struct RecentHealth(Mutex<BTreeMap<ShardId, Recent>>);
+pub struct RecentHealth(Mutex<BTreeMap<ShardId, Recent>>);
 
 /// The latest requests about one shard.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ struct Recent {
 impl RecentHealth {
     /// Leaves out the shards that do not answer within `time`. Has only the leaders' view if a node
     /// is slow to answer.
-    pub(crate) async fn of(
+    pub async fn of(
         &self,
         cluster: &Cluster,
         shards: impl IntoIterator<Item = ShardId>,

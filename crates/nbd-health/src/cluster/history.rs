@@ -17,16 +17,16 @@ const ATTEMPTS_MAX: usize = 3;
 
 /// The records of all nodes that answer, without copies.
 #[derive(Debug)]
-pub(crate) struct Gathered<T> {
-    pub(crate) items: Vec<T>,
+pub struct Gathered<T> {
+    pub items: Vec<T>,
     /// The nodes that do not answer.
-    pub(crate) missing: Vec<String>,
-    pub(crate) has_answer: bool,
+    pub missing: Vec<String>,
+    pub has_answer: bool,
 }
 
 impl Cluster {
     /// Gives an event to one node, preferably to the leader of its shard.
-    pub(crate) async fn add_event(&self, event: v1::Event) {
+    pub async fn add_event(&self, event: v1::Event) {
         let cluster = self.id_search().cluster().node_label();
         let contacts = self.contacts(ShardId(event.shard.unwrap_or(0)));
         let request = v1::AddEventRequest { cluster, event: Some(event) };
@@ -41,12 +41,12 @@ impl Cluster {
     }
 
     /// The newest matching events, newest first.
-    pub(crate) async fn events(&self, query: v1::ListEventsRequest) -> Gathered<v1::Event> {
+    pub async fn events(&self, query: v1::ListEventsRequest) -> Gathered<v1::Event> {
         self.events_without(query, &[]).await
     }
 
     /// Like [`events`](Self::events), but does not ask the `skipped` nodes.
-    pub(crate) async fn events_without(
+    pub async fn events_without(
         &self,
         query: v1::ListEventsRequest,
         skipped: &[String],
@@ -65,7 +65,7 @@ impl Cluster {
     }
 
     /// One sample for each node and period, oldest first.
-    pub(crate) async fn samples(&self, query: v1::ListSamplesRequest) -> Gathered<v1::Sample> {
+    pub async fn samples(&self, query: v1::ListSamplesRequest) -> Gathered<v1::Sample> {
         let cluster = self.id_search().cluster().node_label();
         let ask = |silent: Vec<String>, skipped_nodes, with_own| {
             let query = v1::ListSamplesRequest {

@@ -12,7 +12,7 @@ use crate::cluster::map::MAP_SHARD;
 
 impl Overview {
     /// The request that gives `shard` up, or else the reason against it with its remedy.
-    pub(crate) fn check_give_up(&self, shard: ShardId) -> Result<v1::GiveUpRequest, String> {
+    pub fn check_give_up(&self, shard: ShardId) -> Result<v1::GiveUpRequest, String> {
         let manual = "placement is manual: see \"Giving up data\" in RECOVERY.md";
         let map = self.followed_map().ok_or(manual)?;
         let is_down = |shard: ShardId| self.missing().contains(&shard.0);
@@ -59,7 +59,7 @@ impl Overview {
     }
 
     /// The names and gRPC addresses of the nodes that could take an only copy, best first.
-    pub(crate) fn first_hosts(&self, shard: ShardId) -> Vec<(&str, &str)> {
+    pub fn first_hosts(&self, shard: ShardId) -> Vec<(&str, &str)> {
         let mut nodes: Vec<_> = self.reports().collect();
         nodes.sort_by_cached_key(|(name, reply)| {
             let is_leaving = self.map_node(name).is_none_or(|node| node.is_leaving);

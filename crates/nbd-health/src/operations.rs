@@ -3,7 +3,7 @@
 //! An operation's id describes its goal. Nothing is stored, so all control API processes report the
 //! same state.
 
-pub(crate) mod flatten;
+pub mod flatten;
 mod removal;
 
 use std::fmt;
@@ -19,7 +19,7 @@ use crate::overview::{Overview, leader, member, members, node_of};
 
 /// The parsed id of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum OperationId {
+pub enum OperationId {
     /// `add-{shard}-{replica}`
     Add { shard: ShardId, replica: u64 },
     /// `replace-{shard}-{old}-{new}`
@@ -49,7 +49,7 @@ impl fmt::Display for OperationId {
 
 /// The text is not a valid operation id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct InvalidOperationId;
+pub struct InvalidOperationId;
 
 impl FromStr for OperationId {
     type Err = InvalidOperationId;
@@ -82,7 +82,7 @@ impl FromStr for OperationId {
 
 impl OperationId {
     /// The shard that the id names, if any.
-    pub(crate) const fn shard(&self) -> Option<ShardId> {
+    pub const fn shard(&self) -> Option<ShardId> {
         match self {
             Self::Add { shard, .. } | Self::Replace { shard, .. } | Self::Resync { shard, .. } => {
                 Some(*shard)
@@ -97,7 +97,7 @@ impl Overview {
     ///
     /// # Errors
     /// The operation's shard is unreachable.
-    pub(crate) fn operation(&self, id: &OperationId) -> Result<Option<Operation>, CallError> {
+    pub fn operation(&self, id: &OperationId) -> Result<Option<Operation>, CallError> {
         if let OperationId::Drain { node } = id {
             return Ok(self.nodes.contains_key(node).then(|| self.drain(node)));
         }
@@ -120,7 +120,7 @@ impl Overview {
     }
 
     /// The running operations of the reachable shards.
-    pub(crate) fn running(&self) -> Vec<Operation> {
+    pub fn running(&self) -> Vec<Operation> {
         let mut ids = Vec::new();
         for (shard, reply) in self.answering() {
             let replacements = &reply.replacements;

@@ -17,12 +17,12 @@ use crate::limits::LIST_DEADLINE;
 
 /// The shards that were known at one moment.
 #[derive(Debug, Clone)]
-pub(crate) struct AllShards(Arc<ClusterConfig>);
+pub struct AllShards(Arc<ClusterConfig>);
 
 /// Where a call goes. A call to a plain [`ShardId`] follows its name or id to other shards.
 #[derive(Debug, Clone)]
-pub(crate) struct Route {
-    pub(crate) shard: ShardId,
+pub struct Route {
+    pub shard: ShardId,
     /// The volume to follow, if the call does not name its id.
     pub(super) volume: Option<VolumeId>,
     /// If set, the call follows nothing, and a split fails it with [`CallError::Split`].
@@ -32,10 +32,10 @@ pub(crate) struct Route {
 
 /// A shard that a split has created.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct NewShard {
-    pub(crate) parent: ShardId,
+pub struct NewShard {
+    pub parent: ShardId,
     /// For how long this process has known the shard.
-    pub(crate) age: Duration,
+    pub age: Duration,
     /// An earlier map of this process lacked the shard, so `age` is about that of the split.
     pub(crate) is_witnessed: bool,
 }
@@ -60,7 +60,7 @@ impl From<&Redirect> for Route {
 }
 
 impl Route {
-    pub(crate) fn following(self, volume: VolumeId) -> Self {
+    pub fn following(self, volume: VolumeId) -> Self {
         Self { volume: Some(volume), ..self }
     }
 
@@ -78,44 +78,44 @@ impl Route {
 
 impl AllShards {
     /// Ordered by number. The numbers can have gaps.
-    pub(crate) fn ids(&self) -> Vec<ShardId> {
+    pub fn ids(&self) -> Vec<ShardId> {
         self.0.shard_map().shards().map(|(shard, _)| shard).collect()
     }
 
-    pub(crate) fn contains(&self, shard: ShardId) -> bool {
+    pub fn contains(&self, shard: ShardId) -> bool {
         self.0.shard_map().nodes_of(shard).is_some()
     }
 
     /// Whether `shard` is `ancestor`, or comes from its splits.
-    pub(crate) fn descends_from(&self, shard: ShardId, ancestor: ShardId) -> bool {
+    pub fn descends_from(&self, shard: ShardId, ancestor: ShardId) -> bool {
         let parent = |shard: &ShardId| Some(self.0.shard_map().origins().get(shard)?.parent);
         std::iter::successors(Some(shard), parent).any(|shard| shard == ancestor)
     }
 
     /// The first shard from whose splits `shard` comes.
-    pub(crate) fn root_of(&self, shard: ShardId) -> ShardId {
+    pub fn root_of(&self, shard: ShardId) -> ShardId {
         self.0.shard_map().origins().get(&shard).map_or(shard, |origin| origin.root)
     }
 
     /// The route of a call that is right only if `shard` has no further split.
-    pub(crate) fn route(&self, shard: ShardId) -> Route {
+    pub fn route(&self, shard: ShardId) -> Route {
         let splits_known = Some(self.0.shard_map().splits_of(shard));
         Route { among: Some(self.clone()), splits_known, ..shard.into() }
     }
 }
 
 impl Cluster {
-    pub(crate) fn shards(&self) -> AllShards {
+    pub fn shards(&self) -> AllShards {
         AllShards(self.config())
     }
 
     /// Makes the new shard known before the map lists it.
-    pub(crate) fn learn_split(&self, origin: ShardOrigin) {
+    pub fn learn_split(&self, origin: ShardOrigin) {
         self.inner.live.learn_split(origin);
     }
 
     /// Runs `round` again whenever one of its [routes](AllShards::route) reveals a split.
-    pub(crate) async fn with_all_shards<T, F: Future<Output = Result<T, CallError>>>(
+    pub async fn with_all_shards<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         round: impl Fn(AllShards) -> F,
     ) -> Result<T, CallError> {
@@ -131,7 +131,7 @@ impl Cluster {
     }
 
     /// Sends `call` to every shard.
-    pub(crate) async fn ask_all<T, F>(
+    pub async fn ask_all<T, F>(
         &self,
         call: impl Fn(Self, Route) -> F,
     ) -> Vec<(ShardId, Result<T, CallError>)>
@@ -157,7 +157,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`CallError::NotFound`] only if no shard knows of it.
-    pub(crate) async fn discover(&self, shard: ShardId, time: Duration) -> Result<(), CallError> {
+    pub async fn discover(&self, shard: ShardId, time: Duration) -> Result<(), CallError> {
         if self.shards().contains(shard) {
             return Ok(());
         }

@@ -3,20 +3,20 @@
 //! Followers forward calls to their leader, so any replica of a shard can be called. A *contact* is
 //! the gRPC address of such a replica.
 //!
-//! - [`retry`]: tries the contacts until one replies or the deadline passes.
+//! - `retry`: tries the contacts until one replies or the deadline passes.
 //! - [`calls`]: one method for each call.
 //! - [`error`]: classifies failed calls.
 //! - [`history`]: events and samples, from all nodes.
-//! - [`id`]: keeps calls away from other clusters.
+//! - `id`: keeps calls away from other clusters.
 //! - [`map`]: the cluster map, as far as this process knows it.
-//! - [`splits`]: routes that survive the split of a shard.
+//! - `splits`: routes that survive the split of a shard.
 
-pub(crate) mod calls;
-pub(crate) mod error;
+pub mod calls;
+pub mod error;
 mod fan_out;
-pub(crate) mod history;
+pub mod history;
 mod id;
-pub(crate) mod map;
+pub mod map;
 pub(crate) mod retry;
 mod splits;
 
@@ -31,13 +31,13 @@ use nbd_rpc::{Channels, IdSearch, KnownCluster, Security, ShardCountCheck, v1};
 use nbd_service::{ClusterConfig, LiveCluster};
 use parking_lot::Mutex;
 
-pub(crate) use self::error::{CallError, Conflict};
-pub(crate) use self::fan_out::fan_out;
-pub(crate) use self::splits::{AllShards, NewShard, Route};
+pub use self::error::{CallError, Conflict};
+pub use self::fan_out::fan_out;
+pub use self::splits::{AllShards, NewShard, Route};
 
 /// A client for all shards, with a cache of their addresses. Clones share their state.
 #[derive(Debug, Clone)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     inner: Arc<Inner>,
 }
 
@@ -68,7 +68,7 @@ struct ShardContacts {
 
 impl Cluster {
     /// `deadline` is how long a request may wait for a shard.
-    pub(crate) fn new(live: LiveCluster, security: Security, deadline: Duration) -> Self {
+    pub fn new(live: LiveCluster, security: Security, deadline: Duration) -> Self {
         let config = live.current();
         let (channels, discovered) = (Channels::new(&security), Mutex::default());
         let known = KnownCluster::new(config.name().clone(), config.pinned_id(), security);
@@ -93,38 +93,38 @@ impl Cluster {
     }
 
     /// Gets the cluster map from the nodes.
-    pub(crate) fn maps(&self) -> MapFollower {
+    pub fn maps(&self) -> MapFollower {
         MapFollower::new(self.inner.live.clone(), self.id_search().cluster().clone())
             .through(self.inner.channels.clone())
             .noting_current(Arc::clone(&self.inner.had_current_map))
     }
 
-    pub(crate) fn start_contacts(&self) -> &StartContacts {
+    pub fn start_contacts(&self) -> &StartContacts {
         &self.inner.start_contacts
     }
 
     /// Learns and keeps the cluster ID.
-    pub(crate) fn id_search(&self) -> &IdSearch {
+    pub fn id_search(&self) -> &IdSearch {
         &self.inner.id_search
     }
 
     /// Compares the configured number of shards with that of the nodes.
-    pub(crate) fn shard_count_check(&self) -> &ShardCountCheck {
+    pub fn shard_count_check(&self) -> &ShardCountCheck {
         &self.inner.shard_count
     }
 
     /// The configuration that is in effect now.
-    pub(crate) fn config(&self) -> Arc<ClusterConfig> {
+    pub fn config(&self) -> Arc<ClusterConfig> {
         self.inner.live.current()
     }
 
     /// Why the last reload of the configuration failed, if it did.
-    pub(crate) fn reload_error(&self) -> Option<String> {
+    pub fn reload_error(&self) -> Option<String> {
         self.inner.live.reload_error()
     }
 
     /// Forgets the discovered addresses after each reload, because they may be the old ones.
-    pub(crate) async fn follow_reloads(self) {
+    pub async fn follow_reloads(self) {
         let mut live = self.inner.live.clone();
         loop {
             // The age of a new shard counts from the map's arrival, and not from the next request.
@@ -135,17 +135,17 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn deadline(&self) -> Duration {
+    pub fn deadline(&self) -> Duration {
         self.inner.deadline
     }
 
     /// The shard that owns this name, as far as this process knows.
-    pub(crate) fn shard_of(&self, volume: &str) -> ShardId {
+    pub fn shard_of(&self, volume: &str) -> ShardId {
         self.config().shard_map().shard_of(volume.as_bytes())
     }
 
     /// The gRPC address of a node that the configuration lists.
-    pub(crate) fn configured_address(&self, node: &str) -> Option<String> {
+    pub fn configured_address(&self, node: &str) -> Option<String> {
         let config = self.config();
         let node = config.nodes().iter().find(|known| known.name.as_str() == node)?;
         Some(node.addresses.grpc.to_string())
@@ -154,7 +154,7 @@ impl Cluster {
     /// The gRPC address of a member's node. The configuration takes precedence, because a leader of
     /// an earlier release reports the address from when the replica joined. In a restored copy,
     /// that address belongs to the original cluster.
-    pub(crate) fn address_of(&self, replica: &v1::ReplicaInfo) -> Option<String> {
+    pub fn address_of(&self, replica: &v1::ReplicaInfo) -> Option<String> {
         let reported = || Some(replica.addresses.as_ref()?.grpc.clone());
         self.configured_address(&replica.node).or_else(reported)
     }

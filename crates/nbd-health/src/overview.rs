@@ -6,13 +6,13 @@ mod capacity;
 mod give_up;
 mod health;
 mod majority;
-pub(crate) mod placement;
+pub mod placement;
 mod repair;
 mod restart;
 mod splits;
 mod survival;
 mod upgrade;
-pub(crate) mod volume_health;
+pub mod volume_health;
 mod warnings;
 
 use std::collections::BTreeMap;
@@ -28,46 +28,46 @@ use nbd_model::{ClusterMap, ShardId, Term};
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 
-pub(crate) use self::warnings::access::AccessView;
+pub use self::warnings::access::AccessView;
 use self::warnings::clocks::{ClockOffset, RoundTrip};
 use self::warnings::configuration::OwnConfiguration;
 use crate::cluster::{CallError, Cluster, NewShard, fan_out};
 
 /// A snapshot of the status of shards and nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Overview {
+pub struct Overview {
     /// The reply of each queried shard.
-    pub(crate) shards: BTreeMap<ShardId, Result<v1::GetShardReply, CallError>>,
+    pub shards: BTreeMap<ShardId, Result<v1::GetShardReply, CallError>>,
     /// The nodes that host the queried shards or are configured for them, by name.
-    pub(crate) nodes: BTreeMap<String, NodeView>,
+    pub nodes: BTreeMap<String, NodeView>,
     /// The nodes that should vote in each queried shard.
-    pub(crate) configured: BTreeMap<ShardId, Vec<String>>,
+    pub configured: BTreeMap<ShardId, Vec<String>>,
     /// Whether all shards were queried.
     pub(crate) is_whole: bool,
     /// Whether the nodes are asked what takes their space.
-    pub(crate) with_space: bool,
+    pub with_space: bool,
     pub(crate) new_shards: BTreeMap<ShardId, NewShard>,
-    pub(crate) map: Option<Arc<ClusterMap>>,
+    pub map: Option<Arc<ClusterMap>>,
     /// `None` unless the planner was asked, and has answered.
-    pub(crate) plan: Option<Plan>,
+    pub plan: Option<Plan>,
     /// `None` unless the map has an access record, and the control APIs were asked.
-    pub(crate) access: Option<AccessView>,
+    pub access: Option<AccessView>,
     /// The warnings about jobs, repositories and receivers.
-    pub(crate) of_records: Vec<nbd_api::HealthWarning>,
+    pub of_records: Vec<nbd_api::HealthWarning>,
     pub(crate) own_configuration: OwnConfiguration,
-    pub(crate) own_tls: Option<v1::TlsStatus>,
-    pub(crate) token_file_error: Option<String>,
-    pub(crate) lacks_token_file: bool,
-    pub(crate) has_project_tokens: bool,
+    pub own_tls: Option<v1::TlsStatus>,
+    pub token_file_error: Option<String>,
+    pub lacks_token_file: bool,
+    pub has_project_tokens: bool,
 }
 
 /// The result of querying one node.
 #[derive(Debug, Clone)]
-pub(crate) struct NodeView {
+pub struct NodeView {
     /// The address that was queried.
-    pub(crate) grpc: String,
+    pub grpc: String,
     /// The node's status, or why it is unreachable.
-    pub(crate) answer: Result<v1::GetNodeReply, String>,
+    pub answer: Result<v1::GetNodeReply, String>,
     /// `None` if the node does not report its time.
     pub(crate) clock: Option<ClockOffset>,
 }
@@ -88,8 +88,8 @@ impl Overview {
         Self { is_whole, ..Self::of_replies(cluster, replies) }
     }
 
-    /// Like [`of_shards`](Self::of_shards), and also finds the shards of unknown splits.
-    pub(crate) async fn of_all_shards(cluster: &Cluster, time: Duration) -> Self {
+    /// Like `of_shards`, and also finds the shards of unknown splits.
+    pub async fn of_all_shards(cluster: &Cluster, time: Duration) -> Self {
         let replies = cluster.ask_all(|cluster, to| async move { cluster.shard(to, time).await });
         Self { is_whole: true, ..Self::of_replies(cluster, replies.await) }
     }
@@ -112,7 +112,7 @@ impl Overview {
     }
 
     /// Queries the shards and then their nodes.
-    pub(crate) async fn of(
+    pub async fn of(
         cluster: &Cluster,
         shards: impl IntoIterator<Item = ShardId>,
         time: Duration,
@@ -144,21 +144,21 @@ impl Overview {
     }
 
     /// Queries all shards and nodes.
-    pub(crate) async fn of_all(cluster: &Cluster, time: Duration) -> Self {
+    pub async fn of_all(cluster: &Cluster, time: Duration) -> Self {
         let mut overview = Self::of_all_shards(cluster, time).await;
         overview.ask_nodes(cluster).await;
         overview
     }
 
     /// Like [`of_all`](Self::of_all), and the nodes say what takes their space.
-    pub(crate) async fn with_space(cluster: &Cluster, time: Duration) -> Self {
+    pub async fn with_space(cluster: &Cluster, time: Duration) -> Self {
         let mut overview = Self { with_space: true, ..Self::of_all_shards(cluster, time).await };
         overview.ask_nodes(cluster).await;
         overview
     }
 
     /// The gRPC address of each node of the queried shards.
-    pub(crate) fn addresses(&self, cluster: &Cluster) -> BTreeMap<String, String> {
+    pub fn addresses(&self, cluster: &Cluster) -> BTreeMap<String, String> {
         let config = cluster.config();
         let mut addresses = BTreeMap::new();
         for name in self.configured.values().flatten() {
@@ -182,18 +182,18 @@ impl Overview {
     }
 
     /// The unreachable shards.
-    pub(crate) fn missing(&self) -> Vec<u32> {
+    pub fn missing(&self) -> Vec<u32> {
         let missing = self.shards.iter().filter(|(_, reply)| reply.is_err());
         missing.map(|(shard, _)| shard.0).collect()
     }
 
     /// The reachable shards and their replies.
-    pub(crate) fn answering(&self) -> impl Iterator<Item = (ShardId, &v1::GetShardReply)> {
+    pub fn answering(&self) -> impl Iterator<Item = (ShardId, &v1::GetShardReply)> {
         self.shards.iter().filter_map(|(shard, reply)| Some((*shard, reply.as_ref().ok()?)))
     }
 
     /// The shards that `node` hosts. For unreachable shards, the configuration decides.
-    pub(crate) fn shards_of(&self, node: &str) -> Vec<ShardId> {
+    pub fn shards_of(&self, node: &str) -> Vec<ShardId> {
         let hosted = |(shard, reply): &(&ShardId, &Result<v1::GetShardReply, CallError>)| {
             let configured = || self.configured.get(shard).is_some_and(|names| has(names, node));
             match reply {
@@ -211,7 +211,7 @@ impl Overview {
     }
 
     /// The resync progress of the node's replica of `shard`.
-    pub(crate) fn resync(&self, node: &str, shard: ShardId) -> Option<Resync> {
+    pub fn resync(&self, node: &str, shard: ShardId) -> Option<Resync> {
         let status = self.replica_status(node, shard)?;
         let v1::ResyncStatus { bytes_done, bytes_total, eta_ms, .. } = *status.resync.as_ref()?;
         let seconds_left = (eta_ms != 0).then(|| eta_ms.div_ceil(1000));
@@ -219,7 +219,7 @@ impl Overview {
     }
 
     /// The shard as an API resource. Returns `None` if the shard was not queried.
-    pub(crate) fn shard(&self, shard: ShardId) -> Option<Result<Shard, CallError>> {
+    pub fn shard(&self, shard: ShardId) -> Option<Result<Shard, CallError>> {
         Some(self.shards.get(&shard)?.as_ref().map(|r| self.view(shard, r)).map_err(Clone::clone))
     }
 
@@ -272,7 +272,7 @@ impl Overview {
     }
 
     /// The health of each queried shard.
-    pub(crate) fn health(&self) -> ClusterHealth {
+    pub fn health(&self) -> ClusterHealth {
         let down_nodes = |shard| self.down_nodes(shard).into_iter().map(str::to_owned).collect();
         let shards = self.shards.iter().map(|(shard, reply)| match reply {
             Err(_) if self.is_starting(*shard) => ShardHealth::new(shard.0, HealthStatus::Ok, None),
@@ -313,7 +313,7 @@ impl Overview {
     }
 
     /// Like [`health`](Self::health), but only checks that each shard has a reachable leader.
-    pub(crate) fn leaders(&self) -> ClusterHealth {
+    pub fn leaders(&self) -> ClusterHealth {
         let shards: Vec<_> = self
             .shards
             .iter()
@@ -338,7 +338,7 @@ impl Overview {
 
     /// The size of a node's volumes in percent of the space that it has for them, used or free.
     /// Returns the highest value of all nodes.
-    pub(crate) fn provisioned_percent(&self) -> Option<u64> {
+    pub fn provisioned_percent(&self) -> Option<u64> {
         let mut sums = BTreeMap::<&str, (u128, u128)>::new();
         for (_, reply) in self.answering() {
             for member in members(reply) {
@@ -356,7 +356,7 @@ impl Overview {
 
     /// Whether all reachable shards of the node have cordoned it. For a node without replicas, all
     /// reachable shards count.
-    pub(crate) fn is_cordoned(&self, node: &str) -> bool {
+    pub fn is_cordoned(&self, node: &str) -> bool {
         let node_shards = self.shards_of(node);
         let mut cordons = self
             .answering()
@@ -367,12 +367,12 @@ impl Overview {
     }
 
     /// Whether any reachable shard has cordoned the node.
-    pub(crate) fn is_cordoned_somewhere(&self, node: &str) -> bool {
+    pub fn is_cordoned_somewhere(&self, node: &str) -> bool {
         self.answering().any(|(_, reply)| has(&reply.cordoned, node))
     }
 
     /// The node as an API resource, if it exists.
-    pub(crate) fn node(&self, name: &str) -> Option<Node> {
+    pub fn node(&self, name: &str) -> Option<Node> {
         let NodeView { grpc, answer, .. } = self.nodes.get(name)?;
         let report = answer.as_ref().ok();
         Some(Node {
@@ -424,22 +424,22 @@ impl Overview {
     }
 }
 
-pub(crate) fn members(reply: &v1::GetShardReply) -> impl Iterator<Item = &v1::Member> {
+pub fn members(reply: &v1::GetShardReply) -> impl Iterator<Item = &v1::Member> {
     reply.members.iter().flat_map(|members| &members.members)
 }
 
-pub(crate) fn member(reply: &v1::GetShardReply, replica: u64) -> Option<&v1::Member> {
+pub fn member(reply: &v1::GetShardReply, replica: u64) -> Option<&v1::Member> {
     let has_id = |member: &&v1::Member| member.replica.as_ref().is_some_and(|r| r.id == replica);
     members(reply).find(has_id)
 }
 
 /// The name of the node that hosts `member`.
-pub(crate) fn node_of(member: &v1::Member) -> &str {
+pub fn node_of(member: &v1::Member) -> &str {
     member.replica.as_ref().map_or("", |replica| &replica.node)
 }
 
 /// The node that leads the shard.
-pub(crate) fn leader(reply: &v1::GetShardReply) -> Option<String> {
+pub fn leader(reply: &v1::GetShardReply) -> Option<String> {
     let leader = member(reply, reply.members.as_ref()?.leader)?;
     Some(node_of(leader).to_owned())
 }

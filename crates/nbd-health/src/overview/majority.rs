@@ -11,7 +11,7 @@ use crate::limits::CAUGHT_UP_LAG_MAX;
 
 impl Overview {
     /// Checks that every queried shard keeps a healthy majority without `nodes`.
-    pub(crate) fn check_stop(&self, nodes: &BTreeSet<&str>) -> StopCheck {
+    pub fn check_stop(&self, nodes: &BTreeSet<&str>) -> StopCheck {
         let blockers = self.shards.iter().filter_map(|(shard, reply)| match reply {
             Ok(reply) => stop_blocker(*shard, &self.view(*shard, reply).members, nodes),
             Err(_) if nodes.iter().all(|node| self.is_apart(node, *shard)) => None,

@@ -10,10 +10,7 @@ use crate::limits::SHARDS_AT_ONCE;
 
 /// Runs `call` for each item, at most [`SHARDS_AT_ONCE`] at a time. Results keep the order of the
 /// items.
-pub(crate) async fn fan_out<I, T, C>(
-    items: impl IntoIterator<Item = I>,
-    call: impl Fn(I) -> C,
-) -> Vec<T>
+pub async fn fan_out<I, T, C>(items: impl IntoIterator<Item = I>, call: impl Fn(I) -> C) -> Vec<T>
 where
     T: Send + 'static,
     C: Future<Output = T> + Send + 'static,
