@@ -30,7 +30,7 @@ const EVENTS_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a response. Exceeds the largest page.
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 
-const JSON: &str = "application/json";
+pub(crate) const JSON: &str = "application/json";
 
 const EVENT_STREAM: &str = "text/event-stream";
 
@@ -58,6 +58,14 @@ pub struct ApiResponse {
 }
 
 impl ApiResponse {
+    /// Takes a complete response of `server`. A status other than 2xx is an error.
+    pub fn of(server: &Server, head: &http::response::Parts, text: String) -> Result<Self, Error> {
+        if head.status.is_success() {
+            return Ok(Self { status: head.status.as_u16(), text });
+        }
+        Err(Error::Response(Box::new(ErrorResponse::new(server.clone(), head, &text))))
+    }
+
     /// Parses the body.
     ///
     /// # Errors
@@ -293,10 +301,7 @@ fn read_response(
     let (head, body) = response.into_parts();
     let body = body.into_with_config().limit(RESPONSE_BYTES_MAX).lossy_utf8(true);
     let text = body.read_to_string().map_err(|error| lost(server, changes, error))?;
-    if head.status.is_success() {
-        return Ok(ApiResponse { status: head.status.as_u16(), text });
-    }
-    Err(Error::Response(Box::new(ErrorResponse::new(server.clone(), &head, &text))))
+    ApiResponse::of(server, &head, text)
 }
 
 fn lost(server: &Server, changes: bool, cause: ureq::Error) -> Error {

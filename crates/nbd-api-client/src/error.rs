@@ -26,6 +26,8 @@ pub enum Error {
     RepeatedPage,
     #[error("the server returned no event stream for the operation")]
     NoEvents,
+    #[error("the control API of this process has not answered: {0}")]
+    InProcess(String),
     #[error(transparent)]
     Unreadable(#[from] Unreadable),
     #[error("cannot encode the request as JSON: {0}")]
@@ -87,7 +89,7 @@ impl Error {
         match self {
             Self::Transport(error) => error.tls_refusal().is_none(),
             Self::Response(response) => matches!(response.status.as_u16(), 502..=504),
-            Self::MissingShard(_) => true,
+            Self::MissingShard(_) | Self::InProcess(_) => true,
             _ => false,
         }
     }

@@ -6,7 +6,7 @@ use nbd_api::Page;
 use serde::de::DeserializeOwned;
 
 use crate::requests::List;
-use crate::{Client, Error, Url};
+use crate::{Client, Error, Request, Url};
 
 /// The largest page size that the control API allows.
 const PAGE_ITEMS_MAX: u64 = 1000;
@@ -66,24 +66,49 @@ impl Client {
         url: &Url,
         scope: ListScope,
     ) -> impl Iterator<Item = Result<Page<T>, Error>> {
-        let mut left = match scope {
+        let mut pager = Pager::new(url, scope);
+        std::iter::from_fn(move || {
+            let request = pager.next_request()?;
+            Some(request.and_then(|request| Ok(pager.accept(self.ask(&request)?))))
+        })
+    }
+}
+
+/// Says which request fetches the next page of a list. It does no I/O.
+#[derive(Debug)]
+pub struct Pager {
+    url: Url,
+    scope: ListScope,
+    left: u64,
+    cursor: Option<String>,
+    /// `None` after the last page, and until the requested page has arrived.
+    next: Option<Result<(), Error>>,
+}
+
+impl Pager {
+    pub fn new(url: &Url, scope: ListScope) -> Self {
+        let left = match scope {
             ListScope::Unpaged | ListScope::All => u64::MAX,
             ListScope::First(limit) => limit,
         };
-        let mut next = Some(Ok(None::<String>));
-        std::iter::from_fn(move || {
-            Some(next.take()?.and_then(|cursor| {
-                let size = (scope != ListScope::Unpaged).then_some(left.min(PAGE_ITEMS_MAX));
-                let url = url.clone().with_some("limit", size).with_some("cursor", cursor.as_ref());
-                let mut page = self.fetch::<Page<T>>(&url)?;
-                page.items.truncate(usize::try_from(left).unwrap_or(usize::MAX));
-                left -= page.items.len() as u64;
-                if page.next.is_some() && left > 0 {
-                    let is_new = page.next != cursor;
-                    next = Some(is_new.then(|| page.next.clone()).ok_or(Error::RepeatedPage));
-                }
-                Ok(page)
-            }))
-        })
+        Self { url: url.clone(), scope, left, cursor: None, next: Some(Ok(())) }
+    }
+
+    pub fn next_request<T>(&mut self) -> Option<Result<Request<Page<T>>, Error>> {
+        let size = (self.scope != ListScope::Unpaged).then_some(self.left.min(PAGE_ITEMS_MAX));
+        let request = Request::get(self.url.clone()).with("limit", size);
+        Some(self.next.take()?.map(|()| request.with("cursor", self.cursor.as_ref())))
+    }
+
+    /// Takes the reply to the last request. Returns it without the items beyond the scope.
+    pub fn accept<T>(&mut self, mut page: Page<T>) -> Page<T> {
+        page.items.truncate(usize::try_from(self.left).unwrap_or(usize::MAX));
+        self.left -= page.items.len() as u64;
+        if page.next.is_some() && self.left > 0 {
+            let is_new = page.next != self.cursor;
+            self.next = Some(if is_new { Ok(()) } else { Err(Error::RepeatedPage) });
+            self.cursor.clone_from(&page.next);
+        }
+        page
     }
 }

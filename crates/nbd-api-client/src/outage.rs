@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nbd_service::workers::run_blocking;
+
 /// Delay between attempts during an outage.
 pub const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -13,18 +15,27 @@ pub const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub async fn wait_out<T: Send + 'static, E: Send + 'static>(
     patience: Duration,
     attempt: impl Fn() -> Result<T, E> + Send + Sync + 'static,
+    is_outage: impl FnMut(&E) -> bool,
+) -> Result<T, E> {
+    let attempt = Arc::new(attempt);
+    let on_thread = || {
+        let attempt = Arc::clone(&attempt);
+        run_blocking(move || attempt())
+    };
+    repeat_in_outage(patience, on_thread, is_outage).await
+}
+
+/// Like [`wait_out`], for attempts that do not block.
+pub async fn repeat_in_outage<T, E, F: Future<Output = Result<T, E>>>(
+    patience: Duration,
+    attempt: impl Fn() -> F,
     mut is_outage: impl FnMut(&E) -> bool,
 ) -> Result<T, E> {
-    let (attempt, started_at) = (Arc::new(attempt), Instant::now());
+    let started_at = Instant::now();
     loop {
-        let attempt = Arc::clone(&attempt);
-        match tokio::task::spawn_blocking(move || attempt()).await.map_err(|it| it.try_into_panic())
-        {
-            Ok(Err(error)) if started_at.elapsed() < patience && is_outage(&error) => {}
-            Ok(result) => return result,
-            Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // The runtime is shutting down, and will drop this future.
-            Err(Err(_)) => return std::future::pending().await,
+        match attempt().await {
+            Err(error) if started_at.elapsed() < patience && is_outage(&error) => {}
+            result => return result,
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use ureq::http::Method;
+use ureq::http::header::CONTENT_TYPE;
+use ureq::http::{self, Method};
 
+use crate::client::JSON;
 use crate::{ApiResponse, Client, Error, Unreadable, Url};
 
 /// A request whose reply is a `T`. The functions of [`requests`](crate::requests) make them.
@@ -55,6 +57,25 @@ impl<T> Request<T> {
     pub fn read_as<U>(self) -> Request<U> {
         let Self { method, url, body, key, is_repeatable, reply: _ } = self;
         Request { method, url, body, key, is_repeatable, reply: PhantomData }
+    }
+
+    /// The same request without the type of its reply.
+    pub fn untyped(&self) -> Request<()> {
+        let Self { method, url, body, key, is_repeatable, reply: _ } = self;
+        let (method, url, body, key) = (method.clone(), url.clone(), body.clone(), key.clone());
+        Request { method, url, body, key, is_repeatable: *is_repeatable, reply: PhantomData }
+    }
+
+    /// The request for a server in the same process. It has no host and no token.
+    pub fn into_http(self) -> http::Result<http::Request<String>> {
+        let mut request = http::Request::builder().method(self.method).uri(self.url.text());
+        if let Some(key) = self.key {
+            request = request.header(nbd_api::IDEMPOTENCY_KEY, key);
+        }
+        match self.body.filter(|body| !body.is_empty()) {
+            Some(body) => request.header(CONTENT_TYPE, JSON).body(body),
+            None => request.body(String::new()),
+        }
     }
 
     pub(crate) fn get(url: Url) -> Self {
@@ -113,6 +134,12 @@ impl<T> Deref for Reply<T> {
 
     fn deref(&self) -> &ApiResponse {
         &self.0
+    }
+}
+
+impl<T> From<Reply<T>> for ApiResponse {
+    fn from(reply: Reply<T>) -> Self {
+        reply.0
     }
 }
 

@@ -2,7 +2,7 @@
 
 use nbd_api::{ProblemType, ResizeVolume, Volume};
 
-use crate::{Client, Error, Reply, requests};
+use crate::{Client, Error, Reply, Request, requests};
 
 impl Client {
     /// Gives a volume a new size. After an error, a shrink may have cut off a part.
@@ -27,15 +27,37 @@ impl Client {
         holder: Option<&str>,
         branch: Option<&str>,
     ) -> Result<Reply<Volume>, Error> {
+        let step = ResizeStep::new(name, body, holder, branch);
+        self.send(&step.request).or_else(|error| self.send(step.fallback(error)?))
+    }
+}
+
+/// The requests of [`Client::resize_step`].
+#[derive(Debug)]
+pub struct ResizeStep {
+    pub request: Request<Volume>,
+    /// Shrinks the volume at once.
+    whole: Option<Request<Volume>>,
+}
+
+impl ResizeStep {
+    pub fn new(
+        name: &str,
+        body: &ResizeVolume,
+        holder: Option<&str>,
+        branch: Option<&str>,
+    ) -> Self {
         let whole = requests::resize_volume(name, body, holder);
         if !body.force {
-            return self.send(&whole);
+            return Self { request: whole, whole: None };
         }
-        let step = whole.clone().with("partial", Some(true)).with("branch", branch);
-        match self.send(&step) {
-            // Earlier releases do not know the parameters.
-            Err(error) if error.problem_type() == Some(ProblemType::Malformed) => self.send(&whole),
-            result => result,
-        }
+        let request = whole.clone().with("partial", Some(true)).with("branch", branch);
+        Self { request, whole: Some(whole) }
+    }
+
+    /// The request to send after `error`, because earlier releases do not know steps.
+    pub fn fallback(&self, error: Error) -> Result<&Request<Volume>, Error> {
+        let is_unknown = error.problem_type() == Some(ProblemType::Malformed);
+        self.whole.as_ref().filter(|_| is_unknown).ok_or(error)
     }
 }

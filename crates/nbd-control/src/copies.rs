@@ -1,11 +1,10 @@
 //! Lets this process run backups and restores with `nbd-copy`.
 //!
 //! ```text
-//!  a copy, on threads of its own ─┬─ HTTP ─▶ listener ─▶ the handlers of this process
-//!                                 └─ NBD ──▶ servers: a load balancer or node
+//!  a copy, on threads of its own ─┬─ calls ─▶ the handlers of this process
+//!                                 └─ NBD ───▶ servers: a load balancer or node
 //! ```
 
-mod listener;
 mod servers;
 
 use std::sync::{Arc, OnceLock};
@@ -13,13 +12,15 @@ use std::time::Duration;
 
 use nbd_access::Principal;
 use nbd_api::ProblemType;
-use nbd_copy::{CopyOptions, Failure, FailureKind, ManagedCluster, Progress, RateLimit, Reporter};
+use nbd_copy::{
+    ControlApi, CopyOptions, Failure, FailureKind, ManagedCluster, Progress, RateLimit, Reporter,
+};
 use nbd_service::panics::PanicWatch;
 use tokio::runtime::Runtime;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
-use self::listener::Listener;
+use crate::http::own_calls;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::OwnCaller;
 use crate::service::state::Api;
@@ -76,10 +77,10 @@ fn start_runtime() -> Option<Runtime> {
         .ok()
 }
 
-/// The access of copies to the cluster. It lasts until the drop, also during a shutdown.
+/// The access of copies to the cluster. It also works during a shutdown.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    listener: Listener,
+    api: Arc<dyn ControlApi>,
     options: CopyOptions,
 }
 
@@ -103,10 +104,7 @@ pub(crate) async fn connect(
             .ok_or_else(|| "the control API has no --state-dir".to_owned()),
     };
     let caller = OwnCaller { principal: caller, is_recorded: records_events };
-    let listener = Listener::open(api, caller).await.map_err(|error| {
-        ErrorResponse::unavailable(format!("the control API cannot listen on 127.0.0.1: {error}"))
-    })?;
-    Ok(Connection { listener, options })
+    Ok(Connection { api: own_calls::open(api, caller), options })
 }
 
 impl Connection {
@@ -117,7 +115,7 @@ impl Connection {
         read_limit: Option<RateLimit>,
     ) -> ManagedCluster {
         let options = CopyOptions { read_limit, ..self.options.clone() };
-        ManagedCluster::new(Arc::new(self.listener.client.clone()), options, progress)
+        ManagedCluster::new(Arc::clone(&self.api), options, progress)
     }
 }
 

@@ -150,7 +150,7 @@ impl FailureKind {
                 (None, 502..=504) => Self::Unavailable,
                 (None, _) => Self::Other,
             },
-            Error::MissingShard(_) => Self::Unavailable,
+            Error::MissingShard(_) | Error::InProcess(_) => Self::Unavailable,
             Error::Token(_) | Error::Tls(_) => Self::Invalid,
             Error::NoEvents | Error::Unreadable(_) | Error::RepeatedPage | Error::Encode(_) => {
                 Self::Other

@@ -194,15 +194,15 @@ impl ManagedCluster {
             return Ok(None);
         }
         let request = requests::begin_fill(name, begin, key);
-        self.retry(self.options.retry_for, move |api| {
-            match api.client().and_then(|client| client.ask(&request)) {
+        self.retry(self.options.retry_for, || async {
+            match self.api.value(&request).await {
                 Ok(volume) => Ok(Some(volume)),
                 Err(error) if error.problem_type() == Some(ProblemType::UpgradeRequired) => {
                     Ok(None)
                 }
                 // The control API of an earlier release lacks the route.
                 Err(error) if error.is_not_found() => Ok(None),
-                Err(error) => Err(api.failure(&error, request.url().subject())),
+                Err(error) => Err(self.api.failure(&error, request.url().subject())),
             }
         })
         .await

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use nbd_api::{Page, UpdateVolume, Volume, VolumeDetails};
 use nbd_api_client::requests::{self, List};
-use nbd_api_client::{Reply, Request, wait_out};
+use nbd_api_client::{Reply, Request, repeat_in_outage};
 use nbd_backup::Repository;
 use nbd_proto::ExportName;
 use serde::de::DeserializeOwned;
@@ -73,8 +73,10 @@ impl ManagedCluster {
     }
 
     /// Sends a request. It waits out an outage if it may be repeated.
-    pub(super) async fn send<T: 'static>(&self, request: Request<T>) -> Result<Reply<T>, Failure> {
-        self.retry(self.patience(&request), move |api| api.send(&request)).await
+    pub(super) async fn send<T>(&self, request: Request<T>) -> Result<Reply<T>, Failure> {
+        let describe = |error| self.api.failure(&error, request.url().subject());
+        let step = || async { self.api.call(&request).await.map_err(describe) };
+        self.retry(self.patience(&request), step).await
     }
 
     /// Sends a request to the control API, and parses the reply.
@@ -82,7 +84,7 @@ impl ManagedCluster {
         &self,
         request: Request<T>,
     ) -> Result<T, Failure> {
-        self.retry(self.patience(&request), move |api| api.ask(&request)).await
+        self.retry(self.patience(&request), || self.api.ask(&request)).await
     }
 
     /// Like [`Self::ask`], for all pages of a list.
@@ -90,16 +92,15 @@ impl ManagedCluster {
         &self,
         list: List<T>,
     ) -> Result<Page<T>, Failure> {
-        self.retry(self.patience(&list), move |api| api.collect(&list)).await
+        self.retry(self.patience(&list), || self.api.collect(&list)).await
     }
 
     /// Repeats a step of any number of requests for the time `patience`, during an outage.
-    pub(super) async fn retry<T: Send + 'static>(
+    pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         patience: Duration,
-        step: impl Fn(&dyn ControlApi) -> Result<T, Failure> + Send + Sync + 'static,
+        step: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let api = Arc::clone(&self.api);
         let mut is_told = false;
         let is_outage = |failure: &Failure| {
             let is_outage = failure.kind() == Unavailable;
@@ -109,7 +110,7 @@ impl ManagedCluster {
             }
             is_outage
         };
-        wait_out(patience, move || step(&*api), is_outage).await
+        repeat_in_outage(patience, step, is_outage).await
     }
 
     fn patience<T>(&self, request: &Request<T>) -> Duration {

@@ -38,8 +38,8 @@ impl ManagedCluster {
     /// All snapshots of a volume, oldest first.
     pub(super) async fn snapshots(&self, volume: &str) -> Result<Vec<Snapshot>, Failure> {
         let list = requests::snapshots(Some(volume));
-        self.retry(self.options.retry_for, move |api| {
-            let page = api.collect(&list)?;
+        self.retry(self.options.retry_for, || async {
+            let page = self.api.collect(&list).await?;
             check_complete(&page.missing_shards).map(|()| page.items)
         })
         .await

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_api::{CreateVolume, Fill, Volume};
-use nbd_api_client::{Error, RETRY_DELAY, requests, wait_out};
+use nbd_api_client::{Error, RETRY_DELAY, repeat_in_outage, requests};
 use nbd_model::SnapshotName;
 use nbd_proto::ExportName;
 use nbd_tls::Tls;
@@ -95,8 +95,7 @@ impl VolumeRef {
         key: Option<String>,
     ) -> Result<Self, Failure> {
         nbd.require(retry_for).await?;
-        let (asked, request) = (Arc::clone(&api), requests::create_volume(&volume, key.as_deref()));
-        let volume = wait_out(Duration::ZERO, move || asked.ask(&request), |_| false).await?;
+        let volume = api.ask(&requests::create_volume(&volume, key.as_deref())).await?;
         Ok(Self::new(api, volume))
     }
 
@@ -138,8 +137,7 @@ impl VolumeRef {
     /// The sessions of a volume. `None` for a snapshot, which the NBD server itself identifies.
     pub(crate) async fn session_ids(&self) -> Result<Option<BTreeSet<String>>, ConfirmError> {
         let Authority::ControlApi(api) = &self.authority else { return Ok(None) };
-        let (api, list) = (Arc::clone(api), requests::sessions(Some(&self.name), None));
-        let page = wait_out(Duration::ZERO, move || api.collect(&list), |_| false).await;
+        let page = api.collect(&requests::sessions(Some(&self.name), None)).await;
         let sessions = page.map_err(ConfirmError::Unavailable)?.items;
         Ok(Some(sessions.into_iter().map(|session| session.id).collect()))
     }
@@ -278,8 +276,11 @@ async fn look_up(
     name: &str,
     leader_timeout: Duration,
 ) -> Result<Option<Volume>, Error> {
-    let (api, request) = (Arc::clone(api), requests::volume(name));
-    wait_out(leader_timeout, move || api.client()?.look_up(&request), is_shard_down).await
+    let request = requests::volume(name);
+    match repeat_in_outage(leader_timeout, || api.value(&request), is_shard_down).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        found => found.map(Some),
+    }
 }
 
 fn is_shard_down(error: &Error) -> bool {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_api::{ResizeVolume, Volume, VolumeDetails};
-use nbd_api_client::{Client, requests};
+use nbd_api_client::{ResizeStep, requests};
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_SIZE_MULTIPLE};
 
 use crate::endpoint::Endpoint;
@@ -15,7 +15,7 @@ use crate::failure::FailureKind::Conflict;
 use crate::failure::{Failure, FailureCause};
 use crate::managed::{ManagedCluster, export_name};
 use crate::remote::{Remote, RemoteConfig, if_readable};
-use crate::{ControlApi, human, standby};
+use crate::{human, standby};
 
 /// Precedes the writer ID in the field `holder` of a volume.
 pub(super) const HOLDER_PREFIX: &str = "writer ";
@@ -113,17 +113,17 @@ impl<'a> Writer<'a> {
         request: ResizeVolume,
         branch: Option<String>,
     ) -> Result<Volume, Failure> {
-        let (name, holder) = (self.volume.name.clone(), holder(&self.id));
+        let (api, name) = (&self.cluster.api, &self.volume.name);
         let patience =
             if branch.is_some() { self.cluster.options.retry_for } else { Duration::ZERO };
-        let step = move |api: &dyn ControlApi| {
-            let send = |client: &Client| {
-                Ok(client
-                    .resize_step(&name, &request, Some(&holder), branch.as_deref())?
-                    .value()?)
-            };
-            api.client().and_then(send).map_err(|error| api.failure(&error, Some(&name)))
+        let step = ResizeStep::new(name, &request, Some(&holder(&self.id)), branch.as_deref());
+        let send = || async {
+            match api.value(&step.request).await {
+                Err(error) => api.value(step.fallback(error)?).await,
+                resized => resized,
+            }
         };
+        let step = || async { send().await.map_err(|error| api.failure(&error, Some(name))) };
         self.cluster.retry(patience, step).await
     }
 }

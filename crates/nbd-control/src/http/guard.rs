@@ -182,7 +182,9 @@ pub(crate) async fn guard(
     let target = uri.path_and_query().map_or_else(|| uri.path(), PathAndQuery::as_str).to_owned();
     let route = request.extensions().get::<MatchedPath>().map(|route| route.as_str().to_owned());
     let client = request.extensions().get::<ConnectInfo<ClientAddress>>();
-    let client = client.map_or_else(|| "unknown".to_owned(), |client| client.0.to_string());
+    let is_own = request.extensions().get::<OwnCaller>().is_some();
+    let no_address = if is_own { "local" } else { "unknown" };
+    let client = client.map_or_else(|| no_address.to_owned(), |client| client.0.to_string());
     let audit_body = AuditBody::default();
     let has_secrets = route.as_deref().is_some_and(|route| SECRET_ROUTES.contains(&route));
     // A join has a secret, and a caller could send its key by mistake. Neither may reach the log.
@@ -198,7 +200,6 @@ pub(crate) async fn guard(
         tls.wait_while_held().await;
     }
     let is_change = is_mutating(&method);
-    let is_own = request.extensions().get::<OwnCaller>().is_some();
     let mut checked = Ok(());
     // The wait can change who the caller is, so the result of this authentication is not kept.
     if class == PathClass::Guarded && is_change && !is_own && api.authenticate(&request).is_ok() {

@@ -204,10 +204,8 @@ async fn attempt(
 
 fn journal(api: Arc<Api>, cluster: Arc<ManagedCluster>, restore: &Restore) -> Box<Journal> {
     let (id, volume) = (restore.id.clone(), restore.volume.clone());
-    // The connections to the nodes belong to this runtime, and not to that of the copies.
-    let runtime = tokio::runtime::Handle::current();
     Box::new(move |milestone: Milestone| {
-        let (api, cluster, runtime) = (Arc::clone(&api), Arc::clone(&cluster), runtime.clone());
+        let (api, cluster) = (Arc::clone(&api), Arc::clone(&cluster));
         let (id, volume) = (id.clone(), volume.clone());
         Box::pin(async move {
             use FailureKind::{Conflict, Unavailable};
@@ -218,7 +216,8 @@ fn journal(api: Arc<Api>, cluster: Arc<ManagedCluster>, restore: &Restore) -> Bo
             } else {
                 None
             };
-            let stored = runtime.spawn(async move {
+            // The connections to the nodes belong to the runtime of the requests.
+            let stored = api.runtime.clone().spawn(async move {
                 let reach = |record: &mut Restores| {
                     record.reach(&id, milestone.clone())?;
                     snapshot.as_deref().map_or(Ok(()), |it| record.bind_fill(&id, it))

@@ -19,7 +19,7 @@ pub(crate) struct Scope {
     pub(crate) is_recorded: bool,
 }
 
-/// For whom this process calls its own API. Only a private port adds this to a request.
+/// For whom this process calls its own API. No request from a socket has this.
 #[derive(Debug, Clone)]
 pub(crate) struct OwnCaller {
     pub(crate) principal: Principal,

@@ -9,6 +9,7 @@ use nbd_health::cluster::Cluster;
 use nbd_health::overview::volume_health::RecentHealth;
 use nbd_service::{HostPort, Shutdown};
 use nbd_tls::Tls;
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -56,6 +57,8 @@ pub(crate) struct Api {
     pub(crate) records_events: bool,
     /// Closes the event streams and waits for in-flight changes.
     pub(crate) shutdown: Shutdown,
+    /// The runtime of the requests. Copies run on another one.
+    pub(crate) runtime: Handle,
 }
 
 impl Api {
@@ -90,6 +93,7 @@ impl Api {
             has_generated_config: false,
             records_events: true,
             shutdown,
+            runtime: Handle::current(),
         }
     }
 

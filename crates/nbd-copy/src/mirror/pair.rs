@@ -13,8 +13,7 @@ use super::site::Site;
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, NotFound, Unavailable};
 use crate::managed::ManagedCluster;
-use crate::{clone, restore};
-use crate::{fill, human, standby, writer};
+use crate::{clone, fill, human, restore, standby, writer};
 
 /// A volume and the two clusters of its mirror.
 #[derive(Debug)]
@@ -214,9 +213,9 @@ async fn look_up(
     name: &str,
 ) -> Result<(String, Option<VolumeDetails>), Failure> {
     let volume = cluster.details(name).await?;
-    let id = cluster.retry(cluster.options.retry_for, |api| {
-        api.ask(&requests::cluster())?.id.ok_or_else(|| {
-            let message = format!("the cluster at {} reports no ID", api.server());
+    let id = cluster.retry(cluster.options.retry_for, || async {
+        cluster.api.ask(&requests::cluster()).await?.id.ok_or_else(|| {
+            let message = format!("the cluster at {} reports no ID", cluster.api.server());
             Failure::new(Unavailable, message).hint("`nbdctl cluster upgrade` gives it one")
         })
     });
