@@ -140,7 +140,7 @@ impl Compressed {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    joined(tokio::task::spawn_blocking(work).await)
+    joined(nbd_service::workers::spawn_blocking(work).await)
 }
 
 /// The result of a task. Only the end of the runtime cancels a task that somebody waits for.

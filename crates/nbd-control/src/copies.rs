@@ -7,7 +7,7 @@
 
 mod servers;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_access::Principal;
@@ -15,9 +15,8 @@ use nbd_api::ProblemType;
 use nbd_copy::{
     ControlApi, CopyOptions, Failure, FailureKind, ManagedCluster, Progress, RateLimit, Reporter,
 };
-use nbd_service::panics::PanicWatch;
-use tokio::runtime::Runtime;
-use tokio_util::task::AbortOnDropHandle;
+use nbd_service::workers::Threads;
+
 use tracing::{debug, warn};
 
 use crate::http::own_calls;
@@ -32,49 +31,8 @@ const RETRY_FOR: Duration = Duration::from_secs(60);
 const WORKER_THREADS: usize = 2;
 
 /// The threads of all copies. A repository that hangs thus takes no thread from the API.
-#[derive(Debug, Default)]
-pub(crate) struct State {
-    /// Holds `None` if the runtime could not start.
-    runtime: OnceLock<Option<Runtime>>,
-}
-
-impl State {
-    /// Runs `work` on the threads of the copies. Dropping the future aborts it.
-    pub(crate) async fn run<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> T {
-        let task = match self.runtime.get_or_init(start_runtime) {
-            Some(runtime) => runtime.spawn(work),
-            None => tokio::spawn(work),
-        };
-        match AbortOnDropHandle::new(task).await.map_err(|ended| ended.try_into_panic()) {
-            Ok(done) => done,
-            Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // The process is ending.
-            Err(Err(_)) => std::future::pending().await,
-        }
-    }
-}
-
-/// A plain drop would wait for blocked threads, and panic within a task.
-impl Drop for State {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take().flatten() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
-fn start_runtime() -> Option<Runtime> {
-    let panics = PanicWatch::current();
-    nbd_service::program::runtime()
-        .worker_threads(WORKER_THREADS)
-        .thread_name("nbd-control:copies")
-        .on_thread_start(move || panics.iter().for_each(PanicWatch::enter))
-        .build()
-        .inspect_err(|error| warn!(%error, "backups must share the threads of the API"))
-        .ok()
+pub(crate) fn threads() -> Threads {
+    Threads::new("nbd-control:copies", WORKER_THREADS)
 }
 
 /// The access of copies to the cluster. It also works during a shutdown.
@@ -155,28 +113,5 @@ impl From<Failure> for ErrorResponse {
             FailureKind::Other => ProblemType::Internal,
         };
         Self::new(kind, failure.to_string())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::sync::oneshot;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn work_runs_on_other_threads_and_ends_with_its_caller() {
-        let state = State::default();
-        let ((started, thread), (held, dropped)) = (oneshot::channel(), oneshot::channel::<()>());
-        let work = async move {
-            let _held = held;
-            started.send(std::thread::current().id()).unwrap();
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            () = state.run(work) => unreachable!(),
-            thread = thread => assert_ne!(thread.unwrap(), std::thread::current().id()),
-        }
-        assert!(dropped.await.is_err());
     }
 }

@@ -129,7 +129,8 @@ impl Secrets {
     async fn open(self, location: String) -> Result<Repository, Error> {
         let (key, location) = (Key::parse(self.key.as_bytes())?, location.parse::<Location>()?);
         // A file server that hangs blocks this call.
-        let store = tokio::task::spawn_blocking(move || location.open_with(&self.settings)).await;
+        let store =
+            nbd_service::workers::spawn_blocking(move || location.open_with(&self.settings)).await;
         let store = store.map_err(|_| Error::Stopped)??;
         Repository::open(store, &key).await
     }

@@ -463,7 +463,8 @@ async fn write_entry(
     };
     record.add(entries);
     record.done = done;
-    let stored = tokio::task::spawn_blocking(move || journal.store(&record).map(|()| record));
+    let stored =
+        nbd_service::workers::spawn_blocking(move || journal.store(&record).map(|()| record));
     stored.await.context("write the journal")?
 }
 

@@ -4,17 +4,19 @@
 //! must be deterministic and cannot use other threads. After [`on_one_thread`], the work therefore
 //! runs as a task on the caller's runtime.
 
+mod threads;
+
 use std::future::Future;
-use std::io;
 use std::sync::OnceLock;
 use std::task::{Context, Poll, ready};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+pub use self::threads::Threads;
 use crate::panics::inherited;
 use crate::tasks::{self, BoxFuture, Task};
 

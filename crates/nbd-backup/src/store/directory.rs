@@ -53,7 +53,7 @@ impl DirectoryStore {
         work: impl FnOnce(&Root, &Path) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let (root, path) = (Arc::clone(&self.root), PathBuf::from(path));
-        let task = tokio::task::spawn_blocking(move || {
+        let task = nbd_service::workers::spawn_blocking(move || {
             let result = work(&root, &path);
             root.check().and(result)
         });
