@@ -28,6 +28,7 @@ use nbd_service::trace::{HttpTraces, Service, Tracer, traced};
 use nbd_service::{Readiness, Shutdown};
 use tracing::{error, info, warn};
 
+use crate::background::{jobs, notifications, repositories, restores};
 use crate::config::Config;
 use crate::http::router;
 use crate::service::access::needs_certificate;
@@ -36,7 +37,6 @@ use crate::service::records::Records;
 use crate::service::sealing::{Sealer, SealingKeyError};
 use crate::service::state::Api;
 use crate::tokens::{TokenFileError, Tokens};
-use crate::{jobs, notifications, repositories, restores};
 
 /// A running control API.
 #[derive(Debug)]

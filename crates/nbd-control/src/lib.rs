@@ -6,10 +6,9 @@
 //!
 //! - [`config`], [`limits`]: settings, limits and timeouts.
 //! - `tokens`: bearer tokens and roles.
-//! - `repositories`, `jobs`, `restores`: the cluster's own backups, which run in `copies`.
-//! - `notifications`: sends the problems of health to receivers.
-//! - `service`: what the handlers share, such as finding a volume. It knows no HTTP.
 //! - `http`: routes, input validation, error responses, the OpenAPI document and the web console.
+//! - `background`: backup jobs, restores and notifications, which run without a request.
+//! - `service`: what both share, such as finding a volume. Imports run in this order only.
 //! - [`app`]: startup and shutdown.
 //! - [`program`]: the entry point and signal handling.
 //! - `metrics`: Prometheus metrics.
@@ -19,13 +18,9 @@ pub mod config;
 pub mod limits;
 pub mod program;
 
-mod copies;
+mod background;
 mod http;
-mod jobs;
 mod metrics;
-mod notifications;
-mod repositories;
-mod restores;
 mod service;
 mod tokens;
 

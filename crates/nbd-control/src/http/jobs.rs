@@ -6,7 +6,7 @@ use nbd_api::job::{Job, JobSettings};
 use nbd_api::{Operation, Page};
 
 use super::input::{Body, Params, Segments};
-use crate::jobs;
+use crate::background::jobs;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 

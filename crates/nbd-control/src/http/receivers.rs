@@ -9,7 +9,7 @@ use nbd_api::enrolment::Secret;
 use nbd_api::receiver::{AddReceiver, Delivery, PauseNotifications, Receiver, Receivers};
 
 use super::input::{Body, Params, Segments};
-use crate::notifications::receivers;
+use crate::background::notifications::receivers;
 use crate::service::problem::ErrorResponse;
 use crate::service::records::check_name;
 use crate::service::scope::Scope;

@@ -11,10 +11,10 @@ use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
 use super::input::{Body, Params, Segments};
 use super::location::with_location;
 use super::volume_list::labels_of;
-use crate::repositories::search::{self, Found, Summary, Wanted};
+use crate::background::repositories::search::{self, Found, Summary, Wanted};
+use crate::background::{repositories, restores};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::{Scope, restricted};
-use crate::{repositories, restores};
 
 /// S3 allows 1,024 bytes for a whole path.
 const LOCATION_BYTES_MAX: usize = 900;

@@ -21,7 +21,7 @@ use super::input::{Body, Fields, Params, Segments};
 use super::location::{percent_encode, with_location};
 use super::revocation::Revocation;
 use super::{claims, clones};
-use crate::jobs;
+use crate::background::jobs;
 use crate::limits::TRACED_MAX;
 use crate::service::events::name_beside;
 use crate::service::idempotency::IdempotencyKey;

@@ -7,8 +7,8 @@ use nbd_health::overview::{AccessView, Overview};
 
 use super::sealing;
 use super::state::Api;
+use crate::background::{jobs, notifications, repositories};
 use crate::tokens::Tokens;
-use crate::{jobs, notifications, repositories};
 
 impl Api {
     pub(crate) async fn cluster_health(&self) -> ClusterHealth {

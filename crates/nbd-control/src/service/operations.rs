@@ -7,7 +7,7 @@ use nbd_health::overview::Overview;
 use super::problem::ErrorResponse;
 use super::scope::Scope;
 use super::volumes::find;
-use crate::{jobs, restores};
+use crate::background::{jobs, restores};
 
 /// The backups and restores that the caller may see, also those that have ended recently.
 pub(crate) fn recorded(api: &Scope) -> impl Iterator<Item = Operation> + use<> {

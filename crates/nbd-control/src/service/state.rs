@@ -17,10 +17,10 @@ use super::access::AccessState;
 use super::peers::Peers;
 use super::records::Records;
 use super::sealing::Sealer;
+use crate::background::{copies, jobs, notifications, repositories};
 use crate::config::HostName;
 use crate::limits::{LIST_DEADLINE, STREAMS_MAX};
 use crate::tokens::Tokens;
-use crate::{copies, jobs, notifications, repositories};
 
 /// State shared by all requests.
 #[derive(Debug)]

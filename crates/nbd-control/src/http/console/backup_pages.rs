@@ -15,10 +15,10 @@ use nbd_health::paging::cursor;
 
 use super::common::{Answer, html, survey, with_health};
 use super::values::{params, required};
+use crate::background::repositories;
+use crate::background::repositories::search::{self, Found, Summary, Wanted};
 use crate::http::input::Params;
 use crate::http::{jobs, volume_list};
-use crate::repositories;
-use crate::repositories::search::{self, Found, Summary, Wanted};
 use crate::service::operations::recorded;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;

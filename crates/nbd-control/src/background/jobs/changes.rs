@@ -11,7 +11,7 @@ use nbd_rpc::v1::Event;
 
 use super::record::{Jobs, RunState, StoredJob, check};
 use super::{views, volumes};
-use crate::repositories;
+use crate::background::repositories;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 

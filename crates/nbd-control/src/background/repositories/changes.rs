@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep};
 use super::questions::{Question, Reply, ask, ask_here};
 use super::reach::{CHECK_PATIENCE, Reach, other_checkers};
 use super::{Access, Entry, POLL_INTERVAL, Repositories, Secrets, json_bytes, unknown};
+use crate::background::{jobs, restores};
 use crate::service::problem::ErrorResponse;
 use crate::service::records::check_name;
 use crate::service::scope::Scope;
 use crate::service::state::Api;
-use crate::{jobs, restores};
 
 /// The notes of a process have room for a failure of each.
 const REPOSITORIES_MAX: usize = 16;

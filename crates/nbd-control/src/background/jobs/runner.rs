@@ -18,7 +18,7 @@ use super::pass::Pass;
 use super::record::{Jobs, Outcome, RunId, RunState, StoredJob};
 use super::tally::{Note, Tally};
 use super::{health, topic, views, volumes};
-use crate::repositories;
+use crate::background::repositories;
 use crate::service::peers::Lease;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;

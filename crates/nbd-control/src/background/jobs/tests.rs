@@ -249,7 +249,8 @@ fn the_largest_results_fit_into_the_record() {
 
 #[tokio::test(start_paused = true)]
 async fn a_step_that_only_downloads_is_cancelled_when_its_downloads_end() {
-    let (progress, tally) = (crate::copies::progress(String::new()), Tally::default().into());
+    let (progress, tally) =
+        (crate::background::copies::progress(String::new()), Tally::default().into());
     let started_at = tokio::time::Instant::now();
     let minutes = || started_at.elapsed().as_secs() / 60;
     let (patience, turn) = (Duration::from_mins(15), Duration::from_hours(1));

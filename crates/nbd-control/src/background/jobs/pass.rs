@@ -11,8 +11,9 @@ use nbd_access::Principal;
 use nbd_api::Volume;
 use nbd_backup::Downloads;
 use nbd_copy::backup::{Attempt, JobBackups};
-use nbd_copy::{Call, Failure, FailureKind, ManagedCluster, Progress, RateLimit};
-use nbd_copy::{check_complete, human};
+use nbd_copy::{
+    Call, Failure, FailureKind, ManagedCluster, Progress, RateLimit, check_complete, human,
+};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -22,10 +23,11 @@ use super::schedule::period;
 use super::tally::Tally;
 use super::topic;
 use super::volumes::{Covered, covered, key, short_name};
-use crate::copies::{self, Connection};
+use crate::background::copies::{self, Connection};
+use crate::background::repositories;
+use crate::metrics;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
-use crate::{metrics, repositories};
 
 /// The machine of the previous runner may have led a shard.
 const ELECTION_WAIT: Duration = Duration::from_secs(20);

@@ -24,8 +24,8 @@ use nbd_rpc::v1::Event;
 use tokio::time::{sleep, timeout};
 
 use super::record::{Outcome, REOPENED, Restore, Restores, Stage};
-use crate::copies;
-use crate::repositories::{self, CAUSE_CHARS_MAX, POLL_INTERVAL};
+use crate::background::copies;
+use crate::background::repositories::{self, CAUSE_CHARS_MAX, POLL_INTERVAL};
 use crate::service::problem::{ErrorResponse, shortened};
 use crate::service::state::Api;
 

@@ -9,7 +9,7 @@ use nbd_rpc::v1::{Event, ListWritersRequest};
 
 use super::operation;
 use super::record::{Restore, Restores};
-use crate::repositories::search::{self, Summary, Wanted};
+use crate::background::repositories::search::{self, Summary, Wanted};
 use crate::service::problem::{ErrorResponse, incomplete};
 use crate::service::scope::Scope;
 use crate::service::views::volume_view;

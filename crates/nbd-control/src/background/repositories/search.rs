@@ -153,7 +153,7 @@ impl Question for Search {
                 slots.retain(|_, slot| Arc::strong_count(slot) > 1);
                 Arc::clone(slots.entry(entry.revision).or_default())
             };
-            let jobs = crate::jobs::results_digest(api, &self.repository);
+            let jobs = crate::background::jobs::results_digest(api, &self.repository);
             let shared = scans::share(slot, jobs, scan(Arc::clone(api), entry.clone()));
             let shared = timeout(SCAN_PATIENCE, shared).await;
             let (scanned, _turn) = shared.map_err(|_| STILL_SCANNING.to_owned())??;

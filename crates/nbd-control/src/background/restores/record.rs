@@ -8,7 +8,7 @@ use nbd_copy::restore::Milestone;
 use nbd_model::cluster_map::RecordKind;
 use serde::{Deserialize, Serialize};
 
-use crate::repositories::json_bytes;
+use crate::background::repositories::json_bytes;
 use crate::service::problem::ErrorResponse;
 use crate::service::records::Record;
 
