@@ -9,7 +9,7 @@
 //!  map           shutdown begins
 //!  token file    shutdown begins
 //!  CA's files    shutdown begins
-//!  unattended    shutdown begins, and jobs and restores have released their locks
+//!  background    shutdown begins, and jobs and restores have released their locks
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //!  cluster ID    all shards are known to have the ID, or shutdown begins
 //! ```
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_health::cluster::Cluster;
-use nbd_rpc::{OwnRole, Security};
+
 use nbd_service::http::{HTTP_CONNECTIONS_MAX, serve_http};
 use nbd_service::listen::{BoundListener, ListenError, bind};
 use nbd_service::tasks::BoxFuture;
@@ -28,12 +28,13 @@ use nbd_service::trace::{HttpTraces, Service, Tracer, traced};
 use nbd_service::{Readiness, Shutdown};
 use tracing::{error, info, warn};
 
-use crate::background::{jobs, notifications, repositories, restores};
+use crate::background::Background;
+use crate::background::copies::Copies;
 use crate::config::Config;
-use crate::http::router;
+use crate::http::{own_calls, router};
 use crate::service::access::needs_certificate;
 use crate::service::peers::Peers;
-use crate::service::records::Records;
+
 use crate::service::sealing::{Sealer, SealingKeyError};
 use crate::service::state::Api;
 use crate::tokens::{TokenFileError, Tokens};
@@ -106,17 +107,13 @@ impl ControlApi {
         };
         let tracer = Tracer::start(&config.trace, service);
         let (readiness, []) = Readiness::new([]);
-        let security =
-            Security::new(config.tls.clone(), config.live.current().name(), OwnRole::Control);
-        let mut records = Records::default();
+        let peers = Peers::new(own_name(http), config.instance);
+        let api = Api::new(&config, tokens, sealer.unwrap_or_default(), peers, shutdown.clone());
+        let (cluster, api) = (api.cluster.clone(), Arc::new(api));
         if let Some(saved) = config.saved_map.clone() {
-            let found = saved.load(Some(config.cluster.name()), config.cluster.pinned_id());
-            records = Records::new(found.map(|found| found.map));
-            saved.restore(&config.live);
             shutdown
                 .spawn(shutdown.token().run_until_cancelled_owned(saved.keep(config.live.clone())));
         }
-        let cluster = Cluster::new(config.live, security, config.deadline);
         shutdown
             .spawn(shutdown.token().run_until_cancelled_owned(cluster.clone().follow_reloads()));
         shutdown.spawn(shutdown.token().run_until_cancelled_owned(cluster.maps().follow()));
@@ -128,27 +125,15 @@ impl ControlApi {
         let (id_search, stop) = (cluster.id_search().clone().follow(), shutdown.token());
         shutdown.spawn(async move { _ = stop.run_until_cancelled(id_search).await });
         let name = cluster.config().name().clone();
-        let (hosts, ui) = (config.allowed_hosts, config.jaeger_ui);
-        let api = Api::new(cluster, tokens, hosts, ui, shutdown.clone());
-        let api = Api {
-            sealer: sealer.unwrap_or_default(),
-            nbd_servers: config.nbd,
-            state_dir: config.state_dir,
-            records,
-            peers: Peers::new(own_name(http)),
-            ..api
-        };
-        let api = api.with_grafana(config.grafana_ui).with_generated_config(config.is_generated);
-        let api = api.with_events(config.records_events);
-        let api = Arc::new(api.with_tls(config.tls.clone(), config.ca));
         api.publish_sealing_key();
-        shutdown.spawn(work_unattended(Arc::clone(&api)));
+        let background = Background::new(Arc::clone(&api), Copies::new(&config, own_calls::open));
+        shutdown.spawn(Arc::clone(&background).run());
         if api.ca.is_some() {
             shutdown
                 .spawn(shutdown.token().run_until_cancelled_owned(Arc::clone(&api).keep_access()));
         }
         let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: true };
-        let router = router(api, readiness.clone(), metrics)
+        let router = router(background, readiness.clone(), metrics)
             .layer(axum::middleware::from_fn_with_state(traces, traced));
         let served = serve_http(listener, router, config.tls, shutdown.token());
         shutdown.spawn(served);
@@ -183,25 +168,6 @@ fn own_name(http: SocketAddr) -> String {
     } else {
         format!("{host}/{http}")
     }
-}
-
-/// Runs jobs, restores and notifications until the shutdown.
-async fn work_unattended(api: Arc<Api>) {
-    let has_key = api.sealer.is_configured();
-    let work = async {
-        if has_key {
-            tokio::join!(
-                repositories::keep(Arc::clone(&api)),
-                jobs::keep(Arc::clone(&api)),
-                restores::keep(Arc::clone(&api)),
-                notifications::keep(Arc::clone(&api)),
-            );
-        }
-        api.shutdown.started().await;
-    };
-    // A process without the key reports too, so that health can name it.
-    let is_needed = || api.cluster.map().is_some_and(|map| has_key || !map.records.is_empty());
-    api.peers.report_during(&api.cluster, is_needed, work).await;
 }
 
 /// Asks the nodes for the number of shards in the background, and logs a mismatch.

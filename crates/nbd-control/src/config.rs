@@ -174,6 +174,8 @@ pub struct Config {
     pub(crate) is_generated: bool,
     /// Whether changes become events. Simulations turn this off where the nodes keep no history.
     pub records_events: bool,
+    /// Tells this control API from the others. Simulations run several in one process.
+    pub instance: u64,
     pub(crate) trace: trace::Settings,
     pub(crate) tls: Option<Tls>,
     pub(crate) ca: Option<Authority>,
@@ -252,6 +254,7 @@ impl Config {
             grafana_ui,
             is_generated: args.generated_config,
             records_events: true,
+            instance: nbd_map::restart::process_instance(),
             trace,
             tls,
             ca,

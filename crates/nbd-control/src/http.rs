@@ -58,7 +58,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::{HeaderMap, header};
 use axum::response::Redirect;
 use axum::routing::get;
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use nbd_api::{ProblemReason, ProblemType};
 use nbd_service::Readiness;
 use nbd_service::health::probes;
@@ -66,6 +66,7 @@ use nbd_service::telemetry::PrometheusHandle;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::background::Background;
 use crate::limits::BODY_BYTES_MAX;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
@@ -160,7 +161,12 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
 }
 
 /// All routes: resources, the console, probes and the API reference.
-pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHandle) -> Router {
+pub(crate) fn router(
+    background: Arc<Background>,
+    readiness: Readiness,
+    metrics: PrometheusHandle,
+) -> Router {
+    let api = Arc::<Api>::clone(&background);
     // The title and licence come from the outer router's document.
     let (resources, document) = OpenApiRouter::with_openapi(document::base())
         .nest(nbd_api::PREFIX, resources())
@@ -178,6 +184,7 @@ pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHan
         .method_not_allowed_fallback(other_method)
         .layer(axum::middleware::from_fn_with_state(Arc::clone(&api), guard::guard))
         .layer(axum::middleware::from_fn_with_state(api, console::adapt))
+        .layer(Extension(background))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 

@@ -9,7 +9,6 @@
 //! - [`access`]: the certificates, tokens and invitations in the cluster map.
 //! - [`records`]: the repositories, jobs, restores and receivers in the map.
 //! - [`peers`]: the other control APIs, and who does which work.
-//! - [`health`]: all that is wrong in the cluster.
 //! - [`events`]: records changes.
 //! - [`idempotency`]: keys for retries.
 //! - [`sealing`]: encrypts the secrets in the cluster map.
@@ -19,7 +18,6 @@
 pub(crate) mod access;
 pub(crate) mod events;
 pub(crate) mod export_name;
-pub(crate) mod health;
 pub(crate) mod idempotency;
 pub(crate) mod operations;
 pub(crate) mod peers;

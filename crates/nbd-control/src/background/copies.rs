@@ -7,6 +7,7 @@
 
 mod servers;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,14 +16,16 @@ use nbd_api::ProblemType;
 use nbd_copy::{
     ControlApi, CopyOptions, Failure, FailureKind, ManagedCluster, Progress, RateLimit, Reporter,
 };
+use nbd_service::HostPort;
 use nbd_service::workers::Threads;
+use tokio::runtime::Handle;
 
 use tracing::{debug, warn};
 
-use crate::http::own_calls;
+use crate::background::Background;
+use crate::config::Config;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::OwnCaller;
-use crate::service::state::Api;
 
 /// How long a copy waits out an outage. Several elections fit into this time.
 const RETRY_FOR: Duration = Duration::from_secs(60);
@@ -30,9 +33,40 @@ const RETRY_FOR: Duration = Duration::from_secs(60);
 /// The process often shares its machine with a node, which needs the other cores.
 const WORKER_THREADS: usize = 2;
 
-/// The threads of all copies. A repository that hangs thus takes no thread from the API.
-pub(crate) fn threads() -> Threads {
-    Threads::new("nbd-control:copies", WORKER_THREADS)
+/// Gives a copy the handlers of this process, with the rights of a caller.
+pub(crate) type OpenApi = fn(&Arc<Background>, OwnCaller) -> Arc<dyn ControlApi>;
+
+/// What all copies of this process share.
+#[derive(Debug)]
+pub(crate) struct Copies {
+    /// A repository that hangs thus takes no thread from the API.
+    pub(super) threads: Threads,
+    /// The runtime of the requests, to which the connections to the nodes belong.
+    runtime: Handle,
+    open_api: OpenApi,
+    /// The load balancers that copies try first.
+    nbd_servers: Vec<HostPort>,
+    state_dir: Option<PathBuf>,
+}
+
+impl Copies {
+    /// Call this on the runtime of the requests.
+    pub(crate) fn new(config: &Config, open_api: OpenApi) -> Self {
+        Self {
+            threads: Threads::new("nbd-control:copies", WORKER_THREADS),
+            runtime: Handle::current(),
+            open_api,
+            nbd_servers: config.nbd.clone(),
+            state_dir: config.state_dir.clone(),
+        }
+    }
+}
+
+impl Background {
+    /// Where a copy must run all work that calls the nodes through gRPC.
+    pub(crate) const fn request_runtime(&self) -> &Handle {
+        &self.copies.runtime
+    }
 }
 
 /// The access of copies to the cluster. It also works during a shutdown.
@@ -45,12 +79,12 @@ pub(crate) struct Connection {
 /// Opens the cluster with the rights of `caller`. Without `records_events`, the changes of the
 /// copies appear neither in the events nor in the audit log.
 pub(crate) async fn connect(
-    api: &Arc<Api>,
+    api: &Arc<Background>,
     caller: Principal,
     records_events: bool,
 ) -> Result<Connection, ErrorResponse> {
     let (nbd, certificates) = servers::find(api).await?;
-    let state_directory = api.state_dir.as_ref().map(|directory| directory.join("copies"));
+    let state_directory = api.copies.state_dir.as_ref().map(|directory| directory.join("copies"));
     let options = CopyOptions {
         nbd,
         certificates,
@@ -62,7 +96,7 @@ pub(crate) async fn connect(
             .ok_or_else(|| "the control API has no --state-dir".to_owned()),
     };
     let caller = OwnCaller { principal: caller, is_recorded: records_events };
-    Ok(Connection { api: own_calls::open(api, caller), options })
+    Ok(Connection { api: (api.copies.open_api)(api, caller), options })
 }
 
 impl Connection {

@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 pub(crate) use self::changes::{add, cancel, record_departures, remove, request};
 pub(crate) use self::health::warnings;
 use self::record::Jobs;
-pub(crate) use self::runner::keep;
+pub(crate) use self::runner::run;
 pub(crate) use self::views::{list, operations};
 use crate::service::state::Api;
 

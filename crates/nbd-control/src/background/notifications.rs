@@ -19,9 +19,9 @@ use nbd_notify::{Journal, Problem};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::background::Background;
 use crate::service::records::Record;
 use crate::service::sealing::Sealed;
-use crate::service::state::Api;
 
 /// The topic under which a control API publishes its [`Attempts`].
 const ATTEMPTS_TOPIC: &str = "deliveries";
@@ -69,21 +69,21 @@ fn purpose(name: &str) -> String {
     format!("receiver {name}")
 }
 
-fn has_receivers(api: &Api) -> bool {
+fn has_receivers(api: &Background) -> bool {
     !api.stored::<Notifications>().receivers.is_empty()
 }
 
 /// Watches and sends until the process stops.
-pub(crate) async fn keep(api: Arc<Api>) {
+pub(crate) async fn run(api: &Arc<Background>) {
     tokio::select! {
         () = api.shutdown.started() => {}
-        () = watch::run(&api) => {}
-        () = sending::run(&api) => {}
+        () = watch::run(api) => {}
+        () = sending::run(api) => {}
     }
 }
 
 /// One warning for each receiver whose last delivery has failed.
-pub(crate) fn warnings(api: &Api) -> Vec<HealthWarning> {
+pub(crate) fn warnings(api: &Background) -> Vec<HealthWarning> {
     let describe = |Receiver { name, last_delivery, .. }: Receiver| {
         let error = last_delivery?.error?;
         let message = format!("notifications to the receiver {name} fail: {error}");

@@ -25,6 +25,7 @@ use tokio::sync::Mutex;
 pub(crate) use self::changes::{add, remove};
 use self::reach::Reach;
 pub(crate) use self::reach::{is_suited, warnings};
+use crate::background::Background;
 use crate::service::problem::{ErrorResponse, shortened};
 use crate::service::records::Record;
 use crate::service::scope::Scope;
@@ -98,14 +99,14 @@ impl Access {
         self.location.starts_with('/')
     }
 
-    async fn open(&self, api: &Api) -> Result<Repository, String> {
+    async fn open(&self, api: &Background) -> Result<Repository, String> {
         let secrets = self.unseal(api).map_err(|error| error.problem().detail.clone())?;
-        let opened = api.copies.run(secrets.open(self.location.clone())).await;
+        let opened = api.copies.threads.run(secrets.open(self.location.clone())).await;
         opened.map_err(|error| self.explain(&error))
     }
 
-    async fn try_writing(&self, api: &Api, repository: Repository) -> Result<(), String> {
-        let written = api.copies.run(async move { repository.try_writing().await }).await;
+    async fn try_writing(&self, api: &Background, repository: Repository) -> Result<(), String> {
+        let written = api.copies.threads.run(async move { repository.try_writing().await }).await;
         written.map_err(|error| self.explain(&error))
     }
 
@@ -141,7 +142,7 @@ impl Entry {
         api.stored::<Repositories>().by_name.get(name).cloned().ok_or_else(|| unknown(name))
     }
 
-    async fn open(&self, api: &Api) -> Result<Repository, String> {
+    async fn open(&self, api: &Background) -> Result<Repository, String> {
         let repository = self.access.open(api).await?;
         let (found, id) = (repository.id(), self.id);
         if found != id {
@@ -171,7 +172,7 @@ pub(crate) fn exists(api: &Api, name: &str) -> bool {
 }
 
 /// Opens a repository, and checks its ID. The error is not for projects.
-pub(crate) async fn open(api: &Api, name: &str) -> Result<Repository, ErrorResponse> {
+pub(crate) async fn open(api: &Background, name: &str) -> Result<Repository, ErrorResponse> {
     let entry = Entry::named(api, name)?;
     entry.open(api).await.map_err(|cause| {
         ErrorResponse::unavailable(format!("cannot open the repository {name}: {cause}"))
@@ -184,12 +185,12 @@ pub(crate) fn list(api: &Scope) -> Vec<nbd_api::repository::Repository> {
 }
 
 /// Checks the repositories and answers other control APIs, until the shutdown.
-pub(crate) async fn keep(api: Arc<Api>) {
+pub(crate) async fn run(api: &Arc<Background>) {
     tokio::select! {
         () = api.shutdown.started() => {}
-        () = reach::keep_checking(&api) => {}
-        () = questions::keep_answering::<Access>(&api) => {}
-        () = questions::keep_answering::<search::Search>(&api) => {}
+        () = reach::keep_checking(api) => {}
+        () = questions::keep_answering::<Access>(api) => {}
+        () = questions::keep_answering::<search::Search>(api) => {}
     }
 }
 

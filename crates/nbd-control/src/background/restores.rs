@@ -15,7 +15,7 @@ use nbd_rpc::v1::Event;
 
 use self::record::{Outcome, Restore, Restores};
 pub(crate) use self::request::start;
-pub(crate) use self::runner::keep;
+pub(crate) use self::runner::run;
 use crate::background::repositories::HIDDEN_CAUSE;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;

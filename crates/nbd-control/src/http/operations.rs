@@ -20,10 +20,11 @@ use super::input::{Params, Segments};
 use super::nodes::clear_cordon;
 use super::placement::set_leaving;
 use super::shards::remove;
+use crate::background::operations::{find_operation, recorded};
 use crate::background::{jobs, restores};
 use crate::limits::{STREAM_KEEPALIVE, STREAMS_MAX, WATCH_INTERVAL};
 use crate::metrics::OpenStream;
-use crate::service::operations::{fetch_operation, find_operation, recorded};
+use crate::service::operations::fetch_operation;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 

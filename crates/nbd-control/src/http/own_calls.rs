@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use tower_service::Service as _;
 
 use super::guard::guard;
+use crate::background::Background;
 use crate::limits::BODY_BYTES_MAX;
 use crate::service::scope::OwnCaller;
 use crate::service::state::Api;
@@ -37,14 +38,16 @@ struct OwnApi {
 }
 
 /// The API with the rights of `caller`. The guard checks each request, as on the public port.
-pub(crate) fn open(api: &Arc<Api>, caller: OwnCaller) -> Arc<dyn ControlApi> {
+pub(crate) fn open(background: &Arc<Background>, caller: OwnCaller) -> Arc<dyn ControlApi> {
+    let api: &Arc<Api> = background;
     let router = RESOURCES
         .clone()
         .with_state(Arc::clone(api))
         .layer(from_fn_with_state(Arc::clone(api), guard))
         .layer(Extension(caller))
+        .layer(Extension(Arc::clone(background)))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
-    Arc::new(OwnApi { router, runtime: api.runtime.clone() })
+    Arc::new(OwnApi { router, runtime: background.request_runtime().clone() })
 }
 
 impl ControlApi for OwnApi {
@@ -75,26 +78,29 @@ fn failed(error: impl ToString) -> Error {
 mod tests {
     use std::time::Duration;
 
+    use clap::Parser as _;
     use nbd_access::Principal;
     use nbd_api::ProblemType;
     use nbd_api_client::requests;
-    use nbd_health::cluster::Cluster;
-    use nbd_rpc::{OwnRole, Security};
-    use nbd_service::{ClusterConfig, LiveCluster, Shutdown};
+    use nbd_service::{ClusterConfig, Shutdown};
 
     use super::*;
+    use crate::background::copies::Copies;
     use crate::config::tests::CLUSTER;
+    use crate::service::peers::Peers;
     use crate::tokens::Tokens;
+    use crate::{Args, Config};
 
     /// No request of the test needs a node.
-    fn api(tokens: Option<Tokens>) -> Arc<Api> {
-        let config = ClusterConfig::from_toml(CLUSTER, "cluster.toml".as_ref()).unwrap();
-        let security = Security::new(None, config.name(), OwnRole::Control);
-        let cluster = Cluster::new(LiveCluster::fixed(config), security, Duration::from_secs(1));
-        Arc::new(Api::new(cluster, tokens, Vec::new(), None, Shutdown::new()))
+    fn api(tokens: Option<Tokens>) -> Arc<Background> {
+        let cluster = ClusterConfig::from_toml(CLUSTER, "cluster.toml".as_ref()).unwrap();
+        let config = Config::new(cluster, Args::parse_from(["nbd-control"])).unwrap();
+        let peers = Peers::new(String::new(), 1);
+        let api = Api::new(&config, tokens, <_>::default(), peers, Shutdown::new());
+        Background::new(Arc::new(api), Copies::new(&config, open))
     }
 
-    async fn refusal(api: &Arc<Api>, caller: &str) -> Option<ProblemType> {
+    async fn refusal(api: &Arc<Background>, caller: &str) -> Option<ProblemType> {
         let caller = OwnCaller { principal: Principal::decode(caller), is_recorded: false };
         let answer = open(api, caller).send(requests::control_process().untyped()).await;
         answer.err().map(|error| error.problem_type().unwrap())

@@ -9,6 +9,7 @@ use nbd_api::enrolment::Secret;
 use nbd_api::receiver::{AddReceiver, Delivery, PauseNotifications, Receiver, Receivers};
 
 use super::input::{Body, Params, Segments};
+use crate::background::Context;
 use crate::background::notifications::receivers;
 use crate::service::problem::ErrorResponse;
 use crate::service::records::check_name;
@@ -55,9 +56,9 @@ pub(super) async fn add(
     get, path = "/receivers", tag = "notifications", operation_id = "listReceivers",
     responses((status = 200, description = "All receivers.", body = Receivers))
 )]
-pub(super) async fn list(api: Scope, params: Params) -> Result<Json<Receivers>, ErrorResponse> {
+pub(super) async fn list(api: Context, params: Params) -> Result<Json<Receivers>, ErrorResponse> {
     params.none()?;
-    Ok(Json(receivers::list(&api)))
+    Ok(Json(receivers::list(&api.background)))
 }
 
 /// Remove a receiver
@@ -87,12 +88,12 @@ pub(super) async fn remove(
     responses((status = 200, description = "The result of the attempt.", body = Delivery))
 )]
 pub(super) async fn test(
-    api: Scope,
+    api: Context,
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<Json<Delivery>, ErrorResponse> {
     params.none()?;
-    receivers::test(&api, &name).await.map(Json)
+    receivers::test(&api.background, &name).await.map(Json)
 }
 
 /// Pause notifications
@@ -104,7 +105,7 @@ pub(super) async fn test(
     responses((status = 200, description = "All receivers, and the pause.", body = Receivers))
 )]
 pub(super) async fn pause(
-    api: Scope,
+    api: Context,
     params: Params,
     Body(mut fields): Body,
 ) -> Result<Json<Receivers>, ErrorResponse> {

@@ -12,7 +12,7 @@ use super::input::{Body, Params, Segments};
 use super::location::with_location;
 use super::volume_list::labels_of;
 use crate::background::repositories::search::{self, Found, Summary, Wanted};
-use crate::background::{repositories, restores};
+use crate::background::{Context, repositories, restores};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::{Scope, restricted};
 
@@ -29,7 +29,7 @@ const LOCATION_BYTES_MAX: usize = 900;
     responses((status = 201, description = "The repository.", body = Repository))
 )]
 pub(super) async fn add(
-    api: Scope,
+    api: Context,
     params: Params,
     Body(mut fields): Body,
 ) -> Result<(StatusCode, Json<Repository>), ErrorResponse> {
@@ -100,7 +100,7 @@ pub(super) async fn remove(
     responses((status = 200, description = "A page of volumes.", body = Page<BackedUpVolume>))
 )]
 pub(super) async fn volumes(
-    api: Scope,
+    api: Context,
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<Json<Page<BackedUpVolume>>, ErrorResponse> {
@@ -128,7 +128,7 @@ pub(super) async fn volumes(
     responses((status = 200, description = "A page of backups.", body = Page<Backup>))
 )]
 pub(super) async fn backups(
-    api: Scope,
+    api: Context,
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<Json<Page<Backup>>, ErrorResponse> {
@@ -161,7 +161,7 @@ pub(super) async fn backups(
     ))
 )]
 pub(super) async fn restore(
-    api: Scope,
+    api: Context,
     Segments(name): Segments<String>,
     params: Params,
     Body(mut fields): Body,

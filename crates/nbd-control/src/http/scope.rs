@@ -13,6 +13,7 @@ use nbd_api::{PREFIX, ProblemType};
 use nbd_console::link;
 use serde::Serialize;
 
+use crate::background::Context;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::{OwnCaller, Scope, restricted};
 use crate::service::state::Api;
@@ -123,5 +124,15 @@ impl FromRequestParts<Arc<Api>> for Scope {
         let mut scope = Self::new(Arc::clone(api), caller);
         scope.is_recorded = is_recorded(&parts.extensions);
         Ok(scope)
+    }
+}
+
+impl FromRequestParts<Arc<Api>> for Context {
+    type Rejection = ErrorResponse;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ErrorResponse> {
+        let missing = || ErrorResponse::new(ProblemType::Internal, "the router lacks a layer");
+        let background = parts.extensions.get().cloned().ok_or_else(missing)?;
+        Ok(Self { scope: Scope::from_request_parts(parts, api).await?, background })
     }
 }

@@ -9,6 +9,7 @@ use nbd_api::{Cluster, ClusterHealth, HealthStatus};
 use nbd_health::overview::Overview;
 
 use super::input::Params;
+use crate::background::Context;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 
@@ -102,11 +103,11 @@ pub(super) fn view(api: &Api, overview: &Overview) -> Cluster {
     responses((status = 200, description = "The cluster's health.", body = ClusterHealth))
 )]
 pub(super) async fn cluster_health(
-    State(api): State<Arc<Api>>,
+    api: Context,
     params: Params,
 ) -> Result<Json<ClusterHealth>, ErrorResponse> {
     params.none()?;
-    Ok(Json(api.cluster_health().await))
+    Ok(Json(api.background.cluster_health().await))
 }
 
 /// Returns 200 if every shard has a reachable leader, and otherwise 503 with details for each

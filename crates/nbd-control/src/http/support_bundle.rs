@@ -17,9 +17,9 @@ use super::input::{Params, Segments};
 use super::{
     events, nodes, operations, placement, sessions, shards, summary, upgrade, volume_list,
 };
+use crate::background::Context;
 use crate::limits::PAGE_MAX;
 use crate::service::problem::ErrorResponse;
-use crate::service::scope::Scope;
 
 /// The directory in the archive that holds all files.
 const ROOT: &str = "support-bundle";
@@ -75,7 +75,7 @@ impl Bundle {
     responses((status = 200, description = "The archive.", body = String,
         content_type = "application/x-tar"))
 )]
-pub(super) async fn get(api: Scope, params: Params) -> Result<Response, ErrorResponse> {
+pub(super) async fn get(api: Context, params: Params) -> Result<Response, ErrorResponse> {
     params.none()?;
     let (state, none) = (|| State(Arc::clone(&api)), || Params::new(Vec::new()));
     let long = || Params::new(vec![("limit".to_owned(), PAGE_MAX.to_string())]);
@@ -83,16 +83,16 @@ pub(super) async fn get(api: Scope, params: Params) -> Result<Response, ErrorRes
     let names = Vec::from_iter(api.cluster.config().nodes().iter().map(|it| it.name.to_string()));
     let of_node = |name| nodes::diagnostics(state(), Segments(name), none());
     let parts = tokio::join!(
-        Box::pin(summary::cluster_health(state(), none())),
+        Box::pin(summary::cluster_health(api.clone(), none())),
         Box::pin(summary::cluster(state(), none())),
         Box::pin(upgrade::get(state(), none())),
         Box::pin(nodes::list(state(), none())),
         Box::pin(shards::list(state(), none())),
-        Box::pin(operations::list(api.clone(), with_backups)),
+        Box::pin(operations::list(api.scope(), with_backups)),
         Box::pin(placement::plan(state(), none())),
-        Box::pin(volume_list::list(api.clone(), long())),
-        Box::pin(sessions::list(api.clone(), long())),
-        Box::pin(events::list(api.clone(), long())),
+        Box::pin(volume_list::list(api.scope(), long())),
+        Box::pin(sessions::list(api.scope(), long())),
+        Box::pin(events::list(api.scope(), long())),
         Box::pin(fan_out(names.clone(), of_node)),
     );
     let (now, mut bundle) = (Timestamp::now(), Bundle::default());

@@ -7,25 +7,6 @@ use nbd_health::overview::Overview;
 use super::problem::ErrorResponse;
 use super::scope::Scope;
 use super::volumes::find;
-use crate::background::{jobs, restores};
-
-/// The backups and restores that the caller may see, also those that have ended recently.
-pub(crate) fn recorded(api: &Scope) -> impl Iterator<Item = Operation> + use<> {
-    jobs::operations(api).into_iter().chain(restores::operations(api))
-}
-
-/// The current state of any operation.
-pub(crate) async fn find_operation(api: &Scope, id: &str) -> Result<Operation, ErrorResponse> {
-    let find = || recorded(api).find(|operation| operation.id == id);
-    if id.parse::<OperationId>().is_err() && find().is_none() {
-        // Another control API may have started it a moment ago, or this one has just started.
-        api.cluster.maps().ask_all().await;
-    }
-    match find() {
-        Some(operation) => Ok(operation),
-        None => Ok(fetch_operation(api, id).await?.1),
-    }
-}
 
 /// Parses `id` and derives the operation's current state from the cluster.
 pub(crate) async fn fetch_operation(

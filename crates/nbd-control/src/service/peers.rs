@@ -65,9 +65,9 @@ pub(crate) struct Lease {
 }
 
 impl Peers {
-    pub(crate) fn new(name: String) -> Self {
+    pub(crate) fn new(name: String, instance: u64) -> Self {
         let state = State { own: Peer { name: name.clone(), ..<_>::default() }, ..<_>::default() };
-        let instance = nbd_map::restart::process_instance();
+
         Self { instance, name, state: watch::Sender::new(state), changed: Arc::default() }
     }
 

@@ -1,15 +1,15 @@
 //! The state of the process, and the time that a request may take.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_ca::Authority;
 use nbd_health::cluster::Cluster;
 use nbd_health::overview::volume_health::RecentHealth;
-use nbd_service::{HostPort, Shutdown};
+use nbd_rpc::{OwnRole, Security};
+use nbd_service::Shutdown;
 use nbd_tls::Tls;
-use tokio::runtime::Handle;
+
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -17,8 +17,7 @@ use super::access::AccessState;
 use super::peers::Peers;
 use super::records::Records;
 use super::sealing::Sealer;
-use crate::background::{copies, jobs, notifications, repositories};
-use crate::config::HostName;
+use crate::config::{Config, HostName};
 use crate::limits::{LIST_DEADLINE, STREAMS_MAX};
 use crate::tokens::Tokens;
 
@@ -34,16 +33,11 @@ pub(crate) struct Api {
     /// Renews the certificates of processes.
     pub(crate) ca: Option<Authority>,
     pub(crate) sealer: Sealer,
-    /// The load balancers that backups and restores try first.
-    pub(crate) nbd_servers: Vec<HostPort>,
+
     pub(crate) access: AccessState,
-    pub(crate) state_dir: Option<PathBuf>,
+
     pub(crate) records: Records,
     pub(crate) peers: Peers,
-    pub(crate) copies: nbd_service::workers::Threads,
-    pub(crate) repositories: repositories::State,
-    pub(crate) jobs: jobs::State,
-    pub(crate) notifications: notifications::State,
     /// One permit for each allowed event stream.
     pub(crate) streams: Arc<Semaphore>,
     /// Host names that clients may use when authentication is disabled.
@@ -57,60 +51,42 @@ pub(crate) struct Api {
     pub(crate) records_events: bool,
     /// Closes the event streams and waits for in-flight changes.
     pub(crate) shutdown: Shutdown,
-    /// The runtime of the requests. Copies run on another one.
-    pub(crate) runtime: Handle,
 }
 
 impl Api {
+    /// Restores the saved map, if there is one.
     pub(crate) fn new(
-        cluster: Cluster,
+        config: &Config,
         tokens: Option<Tokens>,
-        allowed_hosts: Vec<HostName>,
-        jaeger_ui: Option<String>,
+        sealer: Sealer,
+        peers: Peers,
         shutdown: Shutdown,
     ) -> Self {
-        let streams = Arc::new(Semaphore::new(STREAMS_MAX));
+        let mut records = Records::default();
+        if let Some(saved) = &config.saved_map {
+            let found = saved.load(Some(config.cluster.name()), config.cluster.pinned_id());
+            records = Records::new(found.map(|found| found.map));
+            saved.restore(&config.live);
+        }
+        let security = Security::new(config.tls.clone(), config.cluster.name(), OwnRole::Control);
         Self {
-            cluster,
+            cluster: Cluster::new(config.live.clone(), security, config.deadline),
             health: RecentHealth::default(),
             tokens,
-            tls: None,
-            ca: None,
-            sealer: Sealer::default(),
-            nbd_servers: Vec::new(),
+            tls: config.tls.clone(),
+            ca: config.ca.clone(),
+            sealer,
             access: AccessState::default(),
-            state_dir: None,
-            records: Records::default(),
-            peers: Peers::new(String::new()),
-            copies: copies::threads(),
-            repositories: repositories::State::default(),
-            jobs: jobs::State::default(),
-            notifications: notifications::State::default(),
-            streams,
-            allowed_hosts,
-            jaeger_ui,
-            grafana_ui: None,
-            has_generated_config: false,
-            records_events: true,
+            records,
+            peers,
+            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            allowed_hosts: config.allowed_hosts.clone(),
+            jaeger_ui: config.jaeger_ui.clone(),
+            grafana_ui: config.grafana_ui.clone(),
+            has_generated_config: config.is_generated,
+            records_events: config.records_events,
             shutdown,
-            runtime: Handle::current(),
         }
-    }
-
-    pub(crate) fn with_tls(self, tls: Option<Tls>, ca: Option<Authority>) -> Self {
-        Self { tls, ca, ..self }
-    }
-
-    pub(crate) fn with_grafana(self, grafana_ui: Option<String>) -> Self {
-        Self { grafana_ui, ..self }
-    }
-
-    pub(crate) fn with_generated_config(self, has_generated_config: bool) -> Self {
-        Self { has_generated_config, ..self }
-    }
-
-    pub(crate) fn with_events(self, records_events: bool) -> Self {
-        Self { records_events, ..self }
     }
 
     /// The deadline for a request that starts now.

@@ -8,24 +8,28 @@ use nbd_health::overview::Overview;
 use nbd_service::{ClusterConfig, HostPort};
 use nbd_tls::{Mode, Tls};
 
+use crate::background::Background;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 
 /// The servers, and the certificates if they speak TLS. A copy uses the nearest server of `--nbd`,
 /// or else the nearest load balancer. Nodes come last, because a shard can move away from them.
-pub(super) async fn find(api: &Api) -> Result<(NbdServers, Option<Tls>), ErrorResponse> {
+pub(super) async fn find(api: &Background) -> Result<(NbdServers, Option<Tls>), ErrorResponse> {
     let ClusterAddresses { nbd, requires_tls, .. } = balancers(api).await;
     let tls = api.tls.clone().filter(|tls| {
         // With `nodes = "off"`, this process may be the only one that has a certificate.
         let policy = tls.policy();
         requires_tls || (policy.clients != Mode::Off && policy.nodes != Mode::Off)
     });
-    let mut addresses = api.nbd_servers.clone();
+    let mut addresses = api.copies.nbd_servers.clone();
     if tls.is_some() || !requires_tls {
         addresses.extend(nbd.iter().filter_map(|address| address.parse::<HostPort>().ok()));
     }
-    let preferred =
-        if api.nbd_servers.is_empty() { addresses.len() } else { api.nbd_servers.len() };
+    let preferred = if api.copies.nbd_servers.is_empty() {
+        addresses.len()
+    } else {
+        api.copies.nbd_servers.len()
+    };
     addresses.extend(nodes_with_all_shards(&api.cluster.config()));
     let advice = if requires_tls && tls.is_none() {
         "the load balancers require TLS: start the control API with --tls"

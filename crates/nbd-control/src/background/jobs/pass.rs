@@ -24,10 +24,9 @@ use super::tally::Tally;
 use super::topic;
 use super::volumes::{Covered, covered, key, short_name};
 use crate::background::copies::{self, Connection};
-use crate::background::repositories;
+use crate::background::{Background, repositories};
 use crate::metrics;
 use crate::service::problem::ErrorResponse;
-use crate::service::state::Api;
 
 /// The machine of the previous runner may have led a shard.
 const ELECTION_WAIT: Duration = Duration::from_secs(20);
@@ -48,7 +47,7 @@ const TURN_MIN: Duration = Duration::from_hours(1);
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Pass {
-    pub(super) api: Arc<Api>,
+    pub(super) api: Arc<Background>,
     pub(super) job: StoredJob,
     pub(super) tally: Arc<Mutex<Tally>>,
     /// Makes the backups save their work and release their locks. The outcome means nothing then.

@@ -18,10 +18,9 @@ use super::pass::Pass;
 use super::record::{Jobs, Outcome, RunId, RunState, StoredJob};
 use super::tally::{Note, Tally};
 use super::{health, topic, views, volumes};
-use crate::background::repositories;
+use crate::background::{Background, repositories};
 use crate::service::peers::Lease;
 use crate::service::problem::ErrorResponse;
-use crate::service::state::Api;
 
 /// How often the record and the clock are read. Both are local.
 const TICK: Duration = Duration::from_millis(250);
@@ -41,7 +40,7 @@ const HANDOVER: Duration = Duration::from_secs(2);
 const MATCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Takes part in all jobs whose repository this process can use, until the shutdown.
-pub(crate) async fn keep(api: Arc<Api>) {
+pub(crate) async fn run(api: &Arc<Background>) {
     let (mut names, mut runners) = (BTreeSet::<String>::new(), FuturesUnordered::new());
     while !api.shutdown.has_started() {
         for job in &api.stored::<Jobs>().jobs {
@@ -58,13 +57,13 @@ pub(crate) async fn keep(api: Arc<Api>) {
     let _ = timeout(SHUTDOWN_GRACE, runners.count()).await;
 }
 
-fn is_suited(api: &Api, job: &StoredJob) -> bool {
+fn is_suited(api: &Background, job: &StoredJob) -> bool {
     repositories::is_suited(api, &job.settings.repository)
 }
 
 /// This process's part in one job.
 struct Runner {
-    api: Arc<Api>,
+    api: Arc<Background>,
     name: String,
     /// `None` while the others get their turn.
     lease: Option<Lease>,
@@ -77,7 +76,7 @@ struct Runner {
 }
 
 impl Runner {
-    fn new(api: Arc<Api>, name: &str) -> Self {
+    fn new(api: Arc<Background>, name: &str) -> Self {
         Self {
             lease: Some(api.peers.lease(&topic(name))),
             api,
@@ -177,7 +176,7 @@ impl Runner {
         let (api, tally) = (Arc::clone(&self.api), Arc::clone(&self.tally));
         let stop = CancellationToken::new();
         let pass = Pass { api, job: job.clone(), tally, stop: stop.clone() };
-        let mut work = pin!(self.api.copies.run(Box::pin(pass.run())));
+        let mut work = pin!(self.api.copies.threads.run(Box::pin(pass.run())));
         while self.has_lease() && self.job().is_some_and(|it| it.wants(job.run_id())) {
             if let Ok(outcome) = timeout(TICK, &mut work).await {
                 return Some(outcome);

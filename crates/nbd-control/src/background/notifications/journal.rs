@@ -6,7 +6,7 @@ use nbd_rpc::v1::Event;
 use tracing::debug;
 
 use super::{Notifications, has_receivers};
-use crate::service::state::Api;
+use crate::background::Background;
 
 /// The journal of a control API that sends by itself.
 #[derive(Debug, Clone, PartialEq)]
@@ -23,19 +23,19 @@ pub(super) enum Place {
     Memory,
 }
 
-pub(super) fn read<T>(api: &Api, look: impl FnOnce(&Journal, Place) -> T) -> T {
+pub(super) fn read<T>(api: &Background, look: impl FnOnce(&Journal, Place) -> T) -> T {
     match &*api.notifications.unsaved.lock() {
         Some(unsaved) => look(&unsaved.own, Place::Memory),
         None => look(&api.stored::<Notifications>().journal, Place::Stored),
     }
 }
 
-pub(super) fn place(api: &Api) -> Place {
+pub(super) fn place(api: &Background) -> Place {
     read(api, |_, place| place)
 }
 
 /// Never fails, because a message must also get out if shard 0 has no leader or no space.
-pub(super) async fn change(api: &Api, edit: impl Fn(&mut Journal) + Send + Sync) {
+pub(super) async fn change(api: &Background, edit: impl Fn(&mut Journal) + Send + Sync) {
     let base = read(api, |journal, _| journal.clone());
     let mut own = base.clone();
     edit(&mut own);
@@ -49,7 +49,7 @@ pub(super) async fn change(api: &Api, edit: impl Fn(&mut Journal) + Send + Sync)
 }
 
 /// Returns to the stored journal, if that can be written again.
-pub(super) async fn save(api: &Api) {
+pub(super) async fn save(api: &Background) {
     let unsaved = api.notifications.unsaved.lock().clone();
     let Some(saved) = unsaved else { return };
     if store(api, |journal| journal.merge(&saved.base, &saved.own)).await {
@@ -58,7 +58,7 @@ pub(super) async fn save(api: &Api) {
 }
 
 /// Returns whether it has succeeded. Only one write makes a given change, so its event is unique.
-async fn store(api: &Api, edit: impl Fn(&mut Journal) + Send + Sync) -> bool {
+async fn store(api: &Background, edit: impl Fn(&mut Journal) + Send + Sync) -> bool {
     if !api.peers.has_leader() {
         return false;
     }
@@ -79,7 +79,7 @@ async fn store(api: &Api, edit: impl Fn(&mut Journal) + Send + Sync) -> bool {
     }
 }
 
-fn record_events(api: &Api, before: &Journal, after: &Journal) {
+fn record_events(api: &Background, before: &Journal, after: &Journal) {
     let record = |problem: &Problem, event: Event| {
         api.record_as(String::new(), event.of_node(problem.id.node.as_deref().unwrap_or_default()));
     };

@@ -8,9 +8,9 @@ use nbd_notify::{Destination, Journal, Message};
 use nbd_rpc::v1::Event;
 
 use super::{ATTEMPTS_TOPIC, Attempts, Notifications, StoredReceiver, journal, purpose, sending};
+use crate::background::{Background, Context};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
-use crate::service::state::Api;
 
 const RECEIVERS_MAX: usize = 16;
 
@@ -64,7 +64,7 @@ fn check_room(record: &Notifications) -> Result<(), ErrorResponse> {
     Ok(())
 }
 
-pub(crate) fn list(api: &Api) -> Receivers {
+pub(crate) fn list(api: &Background) -> Receivers {
     let record = api.stored::<Notifications>();
     let notes = api.peers.notes::<Attempts>(ATTEMPTS_TOPIC);
     let last_delivery = |name: &str| {
@@ -91,14 +91,17 @@ pub(crate) async fn remove(api: &Scope, name: &str) -> Result<(), ErrorResponse>
     Ok(())
 }
 
-pub(crate) async fn test(api: &Api, name: &str) -> Result<Delivery, ErrorResponse> {
+pub(crate) async fn test(api: &Background, name: &str) -> Result<Delivery, ErrorResponse> {
     let record = api.stored::<Notifications>();
     let receiver = record.receivers.get(name).ok_or_else(unknown)?;
     Ok(sending::deliver(api, receiver, &Message::test()).await.delivery)
 }
 
 /// `None` ends a pause.
-pub(crate) async fn pause(api: &Scope, end: Option<Timestamp>) -> Result<Receivers, ErrorResponse> {
+pub(crate) async fn pause(
+    api: &Context,
+    end: Option<Timestamp>,
+) -> Result<Receivers, ErrorResponse> {
     let change = api.change_stored(|record: &mut Notifications| {
         let was_paused = record.pause().is_some();
         record.paused_until = end;
@@ -111,7 +114,7 @@ pub(crate) async fn pause(api: &Scope, end: Option<Timestamp>) -> Result<Receive
     } else if was_paused {
         api.record(Event::of(EventKind::NotificationsResumed, "resumed notifications"));
     }
-    Ok(Receivers { paused_until: end, ..list(api) })
+    Ok(Receivers { paused_until: end, ..list(&api.background) })
 }
 
 fn unknown() -> ErrorResponse {

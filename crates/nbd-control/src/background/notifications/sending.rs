@@ -13,8 +13,8 @@ use tracing::warn;
 
 use super::journal::{self, Place};
 use super::{ATTEMPTS_TOPIC, Notifications, StoredReceiver, purpose};
+use crate::background::Background;
 use crate::service::peers::Lease;
-use crate::service::state::Api;
 
 /// The time between two looks at the record.
 const TICK: Duration = Duration::from_millis(500);
@@ -32,7 +32,7 @@ pub(super) struct Attempt {
     has_arrived: bool,
 }
 
-pub(super) async fn run(api: &Arc<Api>) {
+pub(super) async fn run(api: &Arc<Background>) {
     let _ = timeout(START_PATIENCE, until(|| api.peers.has_leader())).await;
     let (mut tasks, mut served) = (TaskSet::<String>::new(), BTreeSet::new());
     loop {
@@ -55,7 +55,7 @@ async fn until(condition: impl Fn() -> bool) {
 }
 
 /// Returns the receiver's name, once it is removed or replaced.
-async fn serve(api: Arc<Api>, receiver: StoredReceiver) -> String {
+async fn serve(api: Arc<Background>, receiver: StoredReceiver) -> String {
     let name = &receiver.public.name;
     let work = async {
         match receiver.public.heartbeat_seconds {
@@ -72,7 +72,7 @@ async fn serve(api: Arc<Api>, receiver: StoredReceiver) -> String {
     name.clone()
 }
 
-async fn send_problems(api: &Api, receiver: &StoredReceiver) {
+async fn send_problems(api: &Background, receiver: &StoredReceiver) {
     let (name, mut pause) = (&receiver.public.name, RETRY_MIN);
     loop {
         until(|| due(api, name).is_some()).await;
@@ -92,7 +92,7 @@ async fn send_problems(api: &Api, receiver: &StoredReceiver) {
     }
 }
 
-fn due(api: &Api, name: &str) -> Option<(Message, Place)> {
+fn due(api: &Background, name: &str) -> Option<(Message, Place)> {
     if api.stored::<Notifications>().pause().is_some() {
         return None;
     }
@@ -102,7 +102,7 @@ fn due(api: &Api, name: &str) -> Option<(Message, Place)> {
     })
 }
 
-async fn send_heartbeats(api: &Api, receiver: &StoredReceiver, interval: Duration) {
+async fn send_heartbeats(api: &Background, receiver: &StoredReceiver, interval: Duration) {
     loop {
         let lease = lease(api, &receiver.public.name);
         loop {
@@ -118,12 +118,12 @@ async fn send_heartbeats(api: &Api, receiver: &StoredReceiver, interval: Duratio
     }
 }
 
-fn lease(api: &Api, name: &str) -> Lease {
+fn lease(api: &Background, name: &str) -> Lease {
     api.peers.lease(&format!("receiver {name}"))
 }
 
 /// Waits for the lease, as long as there is a leader that can grant it.
-async fn await_turn(api: &Api, lease: &Lease) {
+async fn await_turn(api: &Background, lease: &Lease) {
     tokio::select! {
         () = lease.acquired() => {}
         () = until(|| !api.peers.has_leader()) => {}
@@ -131,13 +131,17 @@ async fn await_turn(api: &Api, lease: &Lease) {
 }
 
 /// Sends a test or a heartbeat, and notes the result.
-pub(super) async fn deliver(api: &Api, receiver: &StoredReceiver, message: &Message) -> Attempt {
+pub(super) async fn deliver(
+    api: &Background,
+    receiver: &StoredReceiver,
+    message: &Message,
+) -> Attempt {
     let attempt = attempt(api, receiver, message).await;
     note(api, &receiver.public.name, message, &attempt).await;
     attempt
 }
 
-async fn note(api: &Api, name: &str, message: &Message, attempt: &Attempt) {
+async fn note(api: &Background, name: &str, message: &Message, attempt: &Attempt) {
     journal::change(api, |journal| {
         journal.note(name, message, &attempt.delivery);
         if attempt.has_arrived {
@@ -147,7 +151,7 @@ async fn note(api: &Api, name: &str, message: &Message, attempt: &Attempt) {
     .await;
 }
 
-async fn attempt(api: &Api, receiver: &StoredReceiver, message: &Message) -> Attempt {
+async fn attempt(api: &Background, receiver: &StoredReceiver, message: &Message) -> Attempt {
     let (name, error) = (&receiver.public.name, send(api, receiver, message).await.err());
     let has_arrived = error.as_ref().is_none_or(|it| it.is_partial);
     let delivery = Delivery { time: Timestamp::now(), error: error.map(|it| it.cause) };
@@ -160,7 +164,11 @@ async fn attempt(api: &Api, receiver: &StoredReceiver, message: &Message) -> Att
     Attempt { delivery, has_arrived }
 }
 
-async fn send(api: &Api, receiver: &StoredReceiver, message: &Message) -> Result<(), SendError> {
+async fn send(
+    api: &Background,
+    receiver: &StoredReceiver,
+    message: &Message,
+) -> Result<(), SendError> {
     let settings = api.unseal::<AddReceiver>(&purpose(&receiver.public.name), &receiver.settings);
     let settings = settings.map_err(|error| error.problem().detail.clone())?;
     let destination = Destination::new(&settings).map_err(|error| error.to_string())?;

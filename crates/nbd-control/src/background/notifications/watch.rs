@@ -7,7 +7,7 @@ use nbd_notify::Tracker;
 use tokio::time::{Instant, sleep};
 
 use super::{has_receivers, journal};
-use crate::service::state::Api;
+use crate::background::Background;
 
 /// How long a problem must last. A restart or an election takes less.
 const DELAY: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ fn delay() -> Duration {
     seconds.and_then(|it| it.parse().ok()).map_or(DELAY, Duration::from_secs)
 }
 
-pub(super) async fn run(api: &Api) {
+pub(super) async fn run(api: &Background) {
     let (lease, delay) = (api.peers.lease("health"), delay());
     let mut tracker = Tracker::new(delay);
     loop {
@@ -49,7 +49,7 @@ pub(super) async fn run(api: &Api) {
 }
 
 /// Adds the kinds of warnings that only other control APIs see, such as their invalid token files.
-fn exchange_warnings(api: &Api, warnings: &mut Vec<HealthWarning>) {
+fn exchange_warnings(api: &Background, warnings: &mut Vec<HealthWarning>) {
     let lacks_subject = |it: &&HealthWarning| it.node.is_none() && it.peer.is_none();
     let shorten = |it: &HealthWarning| HealthWarning {
         message: it.message.chars().take(SHARED_LETTERS_MAX).collect(),

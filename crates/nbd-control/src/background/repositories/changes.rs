@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::questions::{Question, Reply, ask, ask_here};
 use super::reach::{CHECK_PATIENCE, Reach, other_checkers};
 use super::{Access, Entry, POLL_INTERVAL, Repositories, Secrets, json_bytes, unknown};
-use crate::background::{jobs, restores};
+use crate::background::{Background, Context, jobs, restores};
 use crate::service::problem::ErrorResponse;
 use crate::service::records::check_name;
 use crate::service::scope::Scope;
@@ -41,7 +41,7 @@ impl Question for Access {
     const PATIENCE: Duration = CHECK_PATIENCE;
     type Answer = Id;
 
-    fn answer(self, api: &Arc<Api>) -> BoxFuture<'_, Reply<Self>> {
+    fn answer(self, api: &Arc<Background>) -> BoxFuture<'_, Reply<Self>> {
         Box::pin(async move {
             let repository = self.open(api).await?;
             let id = repository.id();
@@ -51,14 +51,18 @@ impl Question for Access {
 }
 
 /// Stores a repository, if at least one control API can open it and write to it.
-pub(crate) async fn add(api: &Scope, request: AddRepository) -> Result<Repository, ErrorResponse> {
+pub(crate) async fn add(
+    api: &Context,
+    request: AddRepository,
+) -> Result<Repository, ErrorResponse> {
     let (name, began) = (request.name.as_str(), Instant::now());
     check_name("/name", name)?;
     let location = parse_location(&request.location)?;
     let known = Entry::named(api, name).ok();
     let secrets = secrets_of(api, &request, known.as_ref())?;
     let access = Access::seal(api, location, &secrets)?;
-    let new = Entry { id: try_out(api, &access).await?, revision: rand::random(), access };
+    let new =
+        Entry { id: try_out(&api.background, &access).await?, revision: rand::random(), access };
     let store = |record: &mut Repositories| {
         match record.by_name.get(name) {
             Some(old) if is_same(api, old, &new) => return Ok(old.clone()),
@@ -152,7 +156,7 @@ fn secrets_of(
 }
 
 /// The ID that this control API finds, or else another one.
-async fn try_out(api: &Arc<Api>, access: &Access) -> Result<Id, ErrorResponse> {
+async fn try_out(api: &Arc<Background>, access: &Access) -> Result<Id, ErrorResponse> {
     let deadline = Instant::now() + TRIAL_TIME;
     let cause = match ask_here(api, access.clone()).await {
         Ok(id) => return Ok(id),

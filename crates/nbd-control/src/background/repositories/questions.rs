@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::POLL_INTERVAL;
-use crate::service::state::Api;
+use crate::background::Background;
 
 /// The notes of a process have room for this many answers of one kind. Further questions wait.
 const ANSWERS_MAX: usize = 2;
@@ -27,7 +27,7 @@ pub(super) trait Question: Serialize + DeserializeOwned + Send + Sync + 'static 
     const PATIENCE: Duration;
     type Answer: Serialize + DeserializeOwned + Send + Sync + 'static;
 
-    fn answer(self, api: &Arc<Api>) -> BoxFuture<'_, Reply<Self>>;
+    fn answer(self, api: &Arc<Background>) -> BoxFuture<'_, Reply<Self>>;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -41,7 +41,7 @@ struct Asked<Q> {
 type Replies<Q> = BTreeMap<u64, Option<Reply<Q>>>;
 
 /// Withdraws a question, also if its request is dropped.
-struct Published<'a>(&'a Api, &'static str);
+struct Published<'a>(&'a Background, &'static str);
 
 impl Drop for Published<'_> {
     fn drop(&mut self) {
@@ -50,13 +50,13 @@ impl Drop for Published<'_> {
 }
 
 /// The reply of this process.
-pub(super) async fn ask_here<Q: Question>(api: &Arc<Api>, question: Q) -> Reply<Q> {
+pub(super) async fn ask_here<Q: Question>(api: &Arc<Background>, question: Q) -> Reply<Q> {
     timeout(Q::PATIENCE, question.answer(api)).await.unwrap_or_else(|_| Err(too_slow(Q::PATIENCE)))
 }
 
 /// The replies of those among the control APIs `to` that answer in time.
 pub(super) async fn ask<Q: Question>(
-    api: &Api,
+    api: &Background,
     to: Vec<String>,
     question: Q,
     deadline: Instant,
@@ -80,7 +80,7 @@ pub(super) async fn ask<Q: Question>(
 }
 
 /// Publishes each reply for as long as its question stands. Never returns.
-pub(super) async fn keep_answering<Q: Question>(api: &Arc<Api>) {
+pub(super) async fn keep_answering<Q: Question>(api: &Arc<Background>) {
     let mut replies: Replies<Q> = BTreeMap::new();
     let mut work = FuturesUnordered::<BoxFuture<'_, (u64, Reply<Q>)>>::new();
     loop {

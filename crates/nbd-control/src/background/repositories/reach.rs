@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::questions::too_slow;
 use super::{Entry, POLL_INTERVAL, Repositories};
+use crate::background::Background;
 use crate::service::state::Api;
 
 const TOPIC: &str = "repository-reach";
@@ -124,7 +125,7 @@ pub(super) fn other_checkers(api: &Api) -> Vec<String> {
 }
 
 /// Never returns.
-pub(super) async fn keep_checking(api: &Arc<Api>) {
+pub(super) async fn keep_checking(api: &Arc<Background>) {
     // Dropping a set ends its task.
     let mut checks = BTreeMap::<u64, (watch::Receiver<Checked>, TaskSet<()>)>::new();
     let mut published = None;
@@ -148,7 +149,7 @@ pub(super) async fn keep_checking(api: &Arc<Api>) {
     }
 }
 
-async fn check_regularly(api: Arc<Api>, entry: Entry, results: watch::Sender<Checked>) {
+async fn check_regularly(api: Arc<Background>, entry: Entry, results: watch::Sender<Checked>) {
     let mut works = false;
     loop {
         // A bucket with versions would keep each write, so it gets one only while in doubt.
@@ -167,7 +168,7 @@ async fn check_regularly(api: Arc<Api>, entry: Entry, results: watch::Sender<Che
     }
 }
 
-async fn check(api: &Api, entry: &Entry, writes: bool) -> Result<(), String> {
+async fn check(api: &Background, entry: &Entry, writes: bool) -> Result<(), String> {
     let repository = entry.open(api).await?;
     if writes { entry.access.try_writing(api, repository).await } else { Ok(()) }
 }

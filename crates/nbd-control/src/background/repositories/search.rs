@@ -17,9 +17,8 @@ use tokio::time::{Instant, timeout};
 use super::questions::{Question, Reply, ask, ask_here};
 use super::reach::Reach;
 use super::{Entry, HIDDEN_CAUSE, json_bytes, scans};
+use crate::background::{Background, Context};
 use crate::service::problem::ErrorResponse;
-use crate::service::scope::Scope;
-use crate::service::state::Api;
 
 /// The room in a note for a search, and for its result.
 const NOTE_BYTES_MAX: usize = 10 << 10;
@@ -97,7 +96,7 @@ pub(super) struct Search {
 
 /// Finds up to `limit` backups. Asks another control API if only that can use the repository.
 pub(crate) async fn find(
-    api: &Scope,
+    api: &Context,
     repository: &str,
     wanted: Wanted,
     limit: usize,
@@ -110,8 +109,8 @@ pub(crate) async fn find(
     let search = Search { repository: repository.into(), caller, wanted, limit, bytes_max: None };
     let is_here = reach.reached.iter().any(|peer| peer == api.peers.name());
     let reply = match reach.reached.first() {
-        Some(peer) if !is_here => forward(api, peer, search).await,
-        _ => ask_here(api, search).await,
+        Some(peer) if !is_here => forward(&api.background, peer, search).await,
+        _ => ask_here(&api.background, search).await,
     };
     reply.map_err(|cause| {
         let known = reach.failed.get(api.peers.name());
@@ -124,7 +123,7 @@ pub(crate) async fn find(
     })
 }
 
-async fn forward(api: &Api, peer: &str, search: Search) -> Reply<Search> {
+async fn forward(api: &Background, peer: &str, search: Search) -> Reply<Search> {
     let search = Search { bytes_max: Some(NOTE_BYTES_MAX), ..search };
     if json_bytes(&search) <= NOTE_BYTES_MAX {
         let deadline = Instant::now() + Search::PATIENCE + TRAVEL_TIME;
@@ -144,7 +143,7 @@ impl Question for Search {
     const PATIENCE: Duration = Duration::from_secs(20);
     type Answer = Found;
 
-    fn answer(self, api: &Arc<Api>) -> BoxFuture<'_, Reply<Self>> {
+    fn answer(self, api: &Arc<Background>) -> BoxFuture<'_, Reply<Self>> {
         Box::pin(async move {
             let entry = Entry::named(api, &self.repository);
             let entry = entry.map_err(|error| error.problem().detail.clone())?;
@@ -157,15 +156,19 @@ impl Question for Search {
             let shared = scans::share(slot, jobs, scan(Arc::clone(api), entry.clone()));
             let shared = timeout(SCAN_PATIENCE, shared).await;
             let (scanned, _turn) = shared.map_err(|_| STILL_SCANNING.to_owned())??;
-            api.copies.run(self.run(scanned)).await.map_err(|error| entry.access.explain(&error))
+            api.copies
+                .threads
+                .run(self.run(scanned))
+                .await
+                .map_err(|error| entry.access.explain(&error))
         })
     }
 }
 
-async fn scan(api: Arc<Api>, entry: Entry) -> Result<(Repository, Catalog), String> {
+async fn scan(api: Arc<Background>, entry: Entry) -> Result<(Repository, Catalog), String> {
     let repository = entry.open(&api).await?;
     let reader = repository.clone();
-    let catalog = api.copies.run(async move { reader.catalog().await }).await;
+    let catalog = api.copies.threads.run(async move { reader.catalog().await }).await;
     // Its request may be gone.
     let catalog = catalog.inspect_err(|error| tracing::warn!(%error, "cannot list the backups"));
     Ok((repository, catalog.map_err(|error| entry.access.explain(&error))?))

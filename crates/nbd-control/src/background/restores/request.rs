@@ -9,6 +9,7 @@ use nbd_rpc::v1::{Event, ListWritersRequest};
 
 use super::operation;
 use super::record::{Restore, Restores};
+use crate::background::Context;
 use crate::background::repositories::search::{self, Summary, Wanted};
 use crate::service::problem::{ErrorResponse, incomplete};
 use crate::service::scope::Scope;
@@ -17,7 +18,7 @@ use crate::service::volumes;
 
 /// Records a restore. Its backup is chosen now, so that each runner continues with the same one.
 pub(crate) async fn start(
-    api: &Scope,
+    api: &Context,
     repository: &str,
     request: &RestoreVolume,
 ) -> Result<Operation, ErrorResponse> {
@@ -51,7 +52,7 @@ pub(crate) async fn start(
 }
 
 async fn choose(
-    api: &Scope,
+    api: &Context,
     repository: &str,
     request: &RestoreVolume,
 ) -> Result<Summary, ErrorResponse> {

@@ -24,8 +24,8 @@ use nbd_rpc::v1::Event;
 use tokio::time::{sleep, timeout};
 
 use super::record::{Outcome, REOPENED, Restore, Restores, Stage};
-use crate::background::copies;
 use crate::background::repositories::{self, CAUSE_CHARS_MAX, POLL_INTERVAL};
+use crate::background::{Background, copies};
 use crate::service::problem::{ErrorResponse, shortened};
 use crate::service::state::Api;
 
@@ -72,7 +72,7 @@ impl From<ErrorResponse> for Setback {
 }
 
 /// Takes on the restores that no control API runs, until the shutdown.
-pub(crate) async fn keep(api: Arc<Api>) {
+pub(crate) async fn run(api: &Arc<Background>) {
     let mut owners = BTreeMap::<String, Option<Project>>::new();
     let mut runs = FuturesUnordered::<BoxFuture<'static, String>>::new();
     while !api.shutdown.has_started() {
@@ -102,7 +102,7 @@ pub(super) fn progress(api: &Api, id: &str, runner: &str) -> Option<Progress> {
 }
 
 /// The oldest restore that this process can take on, beside those with the projects in `owners`.
-fn next(api: &Api, owners: &BTreeMap<String, Option<Project>>) -> Option<Restore> {
+fn next(api: &Background, owners: &BTreeMap<String, Option<Project>>) -> Option<Restore> {
     if owners.len() >= RUNNING_MAX || !api.peers.has_leader() {
         return None;
     }
@@ -116,11 +116,11 @@ fn next(api: &Api, owners: &BTreeMap<String, Option<Project>>) -> Option<Restore
     free.cloned()
 }
 
-fn is_open(api: &Api, id: &str) -> bool {
+fn is_open(api: &Background, id: &str) -> bool {
     api.stored::<Restores>().open().any(|it| it.id == id)
 }
 
-async fn run_under_lease(api: &Arc<Api>, restore: &Restore) {
+async fn run_under_lease(api: &Arc<Background>, restore: &Restore) {
     let id = restore.id.as_str();
     let lease = api.peers.lease(id);
     if timeout(LEASE_WAIT, lease.acquired()).await.is_err() || !is_open(api, id) {
@@ -137,7 +137,7 @@ async fn run_under_lease(api: &Arc<Api>, restore: &Restore) {
         sleep(STOP_GRACE).await;
     };
     let outcome = tokio::select! {
-        outcome = run(api, restore, &progress) => outcome,
+        outcome = run_attempts(api, restore, &progress) => outcome,
         () = report => None,
     };
     api.peers.withdraw(id);
@@ -149,8 +149,8 @@ async fn run_under_lease(api: &Arc<Api>, restore: &Restore) {
 }
 
 /// Returns `None` if the work was stopped, or is better left to another control API.
-async fn run(
-    api: &Arc<Api>,
+async fn run_attempts(
+    api: &Arc<Background>,
     restore: &Restore,
     progress: &Arc<nbd_copy::Progress>,
 ) -> Option<Outcome> {
@@ -178,7 +178,7 @@ async fn run(
 
 /// Returns the name of the snapshot that has the replaced content.
 async fn attempt(
-    api: &Arc<Api>,
+    api: &Arc<Background>,
     restore: &Restore,
     progress: &Arc<nbd_copy::Progress>,
 ) -> Result<Option<String>, Setback> {
@@ -194,7 +194,7 @@ async fn attempt(
     let connection = copies::connect(api, Principal::decode(&restore.caller), true).await?;
     let cluster = Arc::new(connection.cluster(Arc::clone(progress), None));
     let journal = journal(Arc::clone(api), Arc::clone(&cluster), &restore);
-    let copied = api.copies.run(copy(repository, restore, journal, cluster)).await;
+    let copied = api.copies.threads.run(copy(repository, restore, journal, cluster)).await;
     copied.map_err(|failure| {
         let (cause, is_outage) = (failure.to_string(), failure.kind() == FailureKind::Unavailable);
         let is_of_repository = failure.cause() == Some(FailureCause::Store);
@@ -202,7 +202,7 @@ async fn attempt(
     })
 }
 
-fn journal(api: Arc<Api>, cluster: Arc<ManagedCluster>, restore: &Restore) -> Box<Journal> {
+fn journal(api: Arc<Background>, cluster: Arc<ManagedCluster>, restore: &Restore) -> Box<Journal> {
     let (id, volume) = (restore.id.clone(), restore.volume.clone());
     Box::new(move |milestone: Milestone| {
         let (api, cluster) = (Arc::clone(&api), Arc::clone(&cluster));
@@ -217,7 +217,7 @@ fn journal(api: Arc<Api>, cluster: Arc<ManagedCluster>, restore: &Restore) -> Bo
                 None
             };
             // The connections to the nodes belong to the runtime of the requests.
-            let stored = api.runtime.clone().spawn(async move {
+            let stored = api.request_runtime().clone().spawn(async move {
                 let reach = |record: &mut Restores| {
                     record.reach(&id, milestone.clone())?;
                     snapshot.as_deref().map_or(Ok(()), |it| record.bind_fill(&id, it))
@@ -256,7 +256,7 @@ async fn copy(
 }
 
 /// Waits out an outage of shard 0, because no other process knows the outcome.
-async fn finish(api: &Api, restore: &Restore, outcome: &Outcome) {
+async fn finish(api: &Background, restore: &Restore, outcome: &Outcome) {
     let id = restore.id.as_str();
     let end = |record: &mut Restores| Ok(record.end(id, outcome.clone(), Timestamp::now()));
     loop {

@@ -9,12 +9,13 @@ use nbd_console::{FormValues, Frame};
 use super::bodies::{new_invitation, new_token};
 use super::common::{Answer, html, survey, with_health};
 use super::values::{Outcome, params};
+use crate::background::Context;
 use crate::http::input::Segments;
 use crate::http::{ca, invitations, tokens};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 
-pub(super) async fn page(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
+pub(super) async fn page(api: Context, Extension(frame): Extension<Frame>) -> Answer {
     let overview = survey(&api).await;
     let frame = with_health(frame, &api, &overview);
     let lists = if api.access_record().is_some() { Some(lists(&api).await?) } else { None };

@@ -19,6 +19,7 @@ use super::bodies::{
 use super::common::{html, keep_deleted_seconds, survey, with_health};
 use super::values::{Outcome, Submitted, fields, params};
 use super::{access, upkeep};
+use crate::background::Context;
 use crate::http::input::{self, AuditBody, Body, OptionalBody, Params, Segments};
 use crate::http::problem::{AuditOutcome, status_and_title};
 use crate::http::{
@@ -32,7 +33,7 @@ use crate::service::views::id_text;
 
 /// Shows a form. The query can fill its fields, which the script uses to update the command.
 pub(super) async fn form(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     query: Params,
 ) -> Result<Response, ErrorResponse> {
@@ -59,7 +60,7 @@ pub(super) async fn form(
 
 /// Makes the change. After a failure, shows the form again with the user's values.
 pub(super) async fn submit(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     Extension(audit_body): Extension<AuditBody>,
     query: Params,
@@ -138,7 +139,7 @@ fn blank_page(api: &Api, frame: Frame, action: Action, values: FormValues) -> Fo
 }
 
 /// Adds what the user should know before the change.
-async fn add_facts(api: &Scope, page: &mut FormPage) -> Result<(), ErrorResponse> {
+async fn add_facts(api: &Context, page: &mut FormPage) -> Result<(), ErrorResponse> {
     let (overview, added) = tokio::join!(survey(api), add_subject(api, page));
     page.frame = with_health(page.frame.clone(), api, &overview);
     added
@@ -307,12 +308,12 @@ fn replaced() -> ErrorResponse {
 }
 
 async fn run(
-    api: &Scope,
+    api: &Context,
     action: Action,
     values: &FormValues,
     submitted: &Params,
 ) -> Result<Outcome, ErrorResponse> {
-    let (scope, none) = (api.clone(), params(&[]));
+    let (scope, none) = (api.scope(), params(&[]));
     let new_name = || object([("name", values.name.clone().into())]);
     let node = || object([("node", values.node.clone().into())]);
     let done = match action {
@@ -408,7 +409,7 @@ async fn run(
         Action::CreateToken => return access::create_token(scope, values).await,
         Action::RemoveToken { name } => return access::remove_token(scope, name).await,
         Action::Revoke { name } => return access::revoke(scope, name).await,
-        Action::Upkeep(change) => return upkeep::run(scope, change, values, submitted).await,
+        Action::Upkeep(change) => return upkeep::run(api.clone(), change, values, submitted).await,
     };
     done.map(|()| Outcome::Changed)
 }

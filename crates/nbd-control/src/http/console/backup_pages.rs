@@ -15,19 +15,18 @@ use nbd_health::paging::cursor;
 
 use super::common::{Answer, html, survey, with_health};
 use super::values::{params, required};
-use crate::background::repositories;
+use crate::background::operations::recorded;
 use crate::background::repositories::search::{self, Found, Summary, Wanted};
+use crate::background::{Context, repositories};
 use crate::http::input::Params;
 use crate::http::{jobs, volume_list};
-use crate::service::operations::recorded;
 use crate::service::problem::ErrorResponse;
-use crate::service::scope::Scope;
 
 /// How long a page waits for a repository.
 const SEARCH_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(super) async fn all(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     headers: HeaderMap,
     given: Params,
@@ -42,7 +41,7 @@ pub(super) async fn all(
     let jobs = async {
         match api.caller.project {
             Some(_) => Ok(Vec::new()),
-            None => jobs::list(api.clone(), params(&[])).await.map(|Json(page)| page.items),
+            None => jobs::list(api.scope(), params(&[])).await.map(|Json(page)| page.items),
         }
     };
     let (overview, list, jobs) = tokio::join!(survey(&api), list, jobs);
@@ -57,7 +56,7 @@ pub(super) async fn all(
 }
 
 pub(super) async fn of_volume(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -87,13 +86,13 @@ pub(super) async fn of_volume(
 }
 
 /// The names that follow `after`, in the cluster or in any repository.
-async fn last_backups(api: &Scope, after: &str) -> Result<LastBackups, ErrorResponse> {
+async fn last_backups(api: &Context, after: &str) -> Result<LastBackups, ErrorResponse> {
     let after = (!after.is_empty()).then(|| after.to_owned());
     let cursor = after.clone().map(volume_list::cursor_after).unwrap_or_default();
     let asked = params(&[("cursor", &cursor), ("limit", &PAGE_ROWS.to_string())]);
     let wanted = Wanted::Volumes { after, labels: Default::default() };
     let (volumes, (lists, failures)) =
-        tokio::join!(volume_list::list(api.clone(), asked), search_all(api, &wanted));
+        tokio::join!(volume_list::list(api.scope(), asked), search_all(api, &wanted));
     let (mut rows, mut ends) = (BTreeMap::new(), Vec::new());
     let lacks_shards = match volumes {
         Ok(Json(page)) => {
@@ -121,7 +120,7 @@ async fn last_backups(api: &Scope, after: &str) -> Result<LastBackups, ErrorResp
 }
 
 /// One page from each repository that answers, with its name, and the errors of the others.
-async fn search_all(api: &Scope, wanted: &Wanted) -> (Vec<(String, Found)>, Vec<String>) {
+async fn search_all(api: &Context, wanted: &Wanted) -> (Vec<(String, Found)>, Vec<String>) {
     let searches = repositories::list(api).into_iter().map(|repository| async move {
         let search = search::find(api, &repository.name, wanted.clone(), PAGE_ROWS);
         let answer = tokio::time::timeout(SEARCH_DEADLINE, search).await;

@@ -6,18 +6,18 @@ use axum::response::{Html, IntoResponse as _, Response};
 use nbd_console::Frame;
 use nbd_health::overview::Overview;
 
+use crate::background::{Context, health};
 use crate::http::summary;
 use crate::limits::OVERVIEW_DEADLINE;
-use crate::service::health;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 
 pub(super) type Answer = Result<Response, ErrorResponse>;
 
 /// Asks all shards and nodes. The cost does not depend on the number of volumes.
-pub(super) async fn survey(api: &Api) -> Overview {
+pub(super) async fn survey(api: &Context) -> Overview {
     let time = api.list_deadline().min(OVERVIEW_DEADLINE);
-    health::survey(api, time).await
+    health::survey(&api.background, time).await
 }
 
 /// Adds the cluster's health to the header of a page.

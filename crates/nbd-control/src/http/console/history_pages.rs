@@ -13,6 +13,7 @@ use nbd_console::{Frame, PAGE_ROWS};
 
 use super::common::{Answer, html, keep_deleted_seconds, survey, with_health};
 use super::values::params;
+use crate::background::Context;
 use crate::http::input::{Params, Segments};
 use crate::http::{activity, events, history, naming, nodes, tls};
 use crate::limits::OVERVIEW_DEADLINE;
@@ -41,12 +42,12 @@ fn text(given: &Params, name: &str) -> String {
 }
 
 pub(super) async fn history(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
     let (node, range) = (text(&given, "node"), text(&given, "range"));
-    let history = history::cluster(api.clone(), params(&[("range", &range), ("node", &node)]));
+    let history = history::cluster(api.scope(), params(&[("range", &range), ("node", &node)]));
     let mut filters = Vec::from(MARKED_KINDS.map(|kind| ("kind", kind)));
     filters.push(("node", &node));
     let page = charts(&api, frame, history, &filters).await?;
@@ -54,20 +55,20 @@ pub(super) async fn history(
 }
 
 pub(super) async fn volume_history(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
     let (volume, range) = (text(&given, "name"), text(&given, "range"));
     let history =
-        history::volume(api.clone(), Segments(volume.clone()), params(&[("range", &range)]));
+        history::volume(api.scope(), Segments(volume.clone()), params(&[("range", &range)]));
     let page = charts(&api, frame, history, &[("volume", &volume)]).await?;
     Ok(html(&HistoryPage { volume, ..page }))
 }
 
 /// The page of a history, without the name of its subject. `marked` selects the events.
 async fn charts(
-    api: &Scope,
+    api: &Context,
     frame: Frame,
     history: impl Future<Output = Result<Json<History>, ErrorResponse>>,
     marked: &[(&str, &str)],
@@ -91,7 +92,7 @@ async fn charts(
 }
 
 pub(super) async fn events(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -106,34 +107,38 @@ pub(super) async fn events(
         ("cursor", &cursor),
         ("limit", &limit),
     ]);
-    let (overview, events) = tokio::join!(survey(&api), events::list(api.clone(), asked));
+    let (overview, events) = tokio::join!(survey(&api), events::list(api.scope(), asked));
     let frame = with_health(frame, &api, &overview);
     Ok(html(&EventsPage { frame, volume, node, cursor, view, events: events?.0 }))
 }
 
-pub(super) async fn capacity(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
+pub(super) async fn capacity(api: Context, Extension(frame): Extension<Frame>) -> Answer {
     let (overview, capacity) =
-        tokio::join!(survey(&api), history::capacity(api.clone(), params(&[])));
+        tokio::join!(survey(&api), history::capacity(api.scope(), params(&[])));
     let (frame, keep_deleted_seconds) =
         (with_health(frame, &api, &overview), keep_deleted_seconds(&api));
     Ok(html(&CapacityPage { frame, capacity: capacity?.0, keep_deleted_seconds }))
 }
 
 pub(super) async fn deleted(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
     let (cursor, limit) = (text(&given, "cursor"), PAGE_ROWS.to_string());
     let listed =
-        naming::list_deleted(api.clone(), params(&[("cursor", &cursor), ("limit", &limit)]));
+        naming::list_deleted(api.scope(), params(&[("cursor", &cursor), ("limit", &limit)]));
     let (overview, listed) = tokio::join!(survey(&api), listed);
     let (frame, keep_deleted_seconds) =
         (with_health(frame, &api, &overview), keep_deleted_seconds(&api).unwrap_or(0));
     Ok(html(&DeletedPage { frame, cursor, volumes: listed?.0, keep_deleted_seconds }))
 }
 
-pub(super) async fn node(api: Scope, Extension(frame): Extension<Frame>, given: Params) -> Answer {
+pub(super) async fn node(
+    api: Context,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
     let name = text(&given, "node");
     let diagnostics =
         nodes::diagnostics(State(Arc::clone(&api)), Segments(name.clone()), params(&[]));

@@ -19,6 +19,7 @@ use nbd_tls::Mode;
 use super::common::{Answer, html, survey, with_health};
 use super::history_pages::latest_events;
 use super::values::{params, required};
+use crate::background::Context;
 use crate::http::browser::host_of;
 use crate::http::input::{Params, Segments};
 use crate::http::problem::status_and_title;
@@ -34,7 +35,7 @@ use crate::service::snapshot_groups;
 /// Never fails, because this page explains outages. Its cost does not depend on the number of
 /// volumes.
 pub(super) async fn start(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     headers: HeaderMap,
 ) -> Response {
@@ -45,7 +46,7 @@ pub(super) async fn start(
     let (overview, activity, history, events) = tokio::join!(
         survey(&api),
         activity::of_cluster(&api, time),
-        last_hour(&headers, history::cluster(api.clone(), params(&[]))),
+        last_hour(&headers, history::cluster(api.scope(), params(&[]))),
         latest_events(&api, &[], PAGE_ROWS),
     );
     let nodes = nodes::page(&api, &overview).await.items;
@@ -76,7 +77,7 @@ async fn last_hour(
 }
 
 pub(super) async fn volumes(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -93,7 +94,7 @@ pub(super) async fn volumes(
         ("cursor", cursor),
     ];
     let asked = params(&[&filters[..], &[("limit", &limit)]].concat());
-    let (overview, listed) = tokio::join!(survey(&api), volume_list::list(api.clone(), asked));
+    let (overview, listed) = tokio::join!(survey(&api), volume_list::list(api.scope(), asked));
     let frame = with_health(frame, &api, &overview);
     let volumes = match listed {
         Ok(Json(page)) => Ok(page),
@@ -115,7 +116,7 @@ pub(super) async fn volumes(
 }
 
 pub(super) async fn volume(
-    api: Scope,
+    api: Context,
     headers: HeaderMap,
     Extension(frame): Extension<Frame>,
     given: Params,
@@ -124,10 +125,10 @@ pub(super) async fn volume(
     let own = [("volume", name)];
     let (overview, details, sessions, activity, history, events) = tokio::join!(
         survey(&api),
-        volumes::get(api.clone(), Segments(name.to_owned()), params(&[])),
+        volumes::get(api.scope(), Segments(name.to_owned()), params(&[])),
         sessions(&api, name, ""),
         activity::of_volume(&api, name),
-        last_hour(&headers, history::volume(api.clone(), Segments(name.to_owned()), params(&[]))),
+        last_hour(&headers, history::volume(api.scope(), Segments(name.to_owned()), params(&[]))),
         latest_events(&api, &own, EVENT_ROWS),
     );
     let details = match (details, name.rsplit_once('@')) {
@@ -154,7 +155,7 @@ pub(super) async fn volume(
 }
 
 pub(super) async fn snapshot_group(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -176,7 +177,7 @@ fn nbd_addresses(api: &Scope, overview: &Overview, frame: &Frame) -> String {
 }
 
 pub(super) async fn clients(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -188,7 +189,7 @@ pub(super) async fn clients(
 }
 
 pub(super) async fn shards(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -206,7 +207,7 @@ pub(super) async fn shards(
     Ok(html(&ShardsPage { frame, page, has_more: page + 1 < pages, is_compact, health, shards }))
 }
 
-pub(super) async fn nodes(api: Scope, Extension(frame): Extension<Frame>) -> Response {
+pub(super) async fn nodes(api: Context, Extension(frame): Extension<Frame>) -> Response {
     let overview = survey(&api).await;
     let (mut frame, nodes) =
         (with_health(frame, &api, &overview), nodes::page(&api, &overview).await);
@@ -218,34 +219,34 @@ pub(super) async fn nodes(api: Scope, Extension(frame): Extension<Frame>) -> Res
     html(&NodesPage { frame, nodes, stop, balancers: overview.balancers(), plan: overview.plan })
 }
 
-pub(super) async fn operations(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
-    let listed = operations::list(api.clone(), params(&[("backups", "true")]));
+pub(super) async fn operations(api: Context, Extension(frame): Extension<Frame>) -> Answer {
+    let listed = operations::list(api.scope(), params(&[("backups", "true")]));
     let (overview, listed) = tokio::join!(survey(&api), listed);
     let frame = with_health(frame, &api, &overview);
     Ok(html(&OperationsPage { frame, operations: listed?.0 }))
 }
 
 pub(super) async fn operation(
-    api: Scope,
+    api: Context,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
     let id = Segments(required(&given, "id")?.to_owned());
-    let found = operations::get(api.clone(), id, params(&[]));
+    let found = operations::get(api.scope(), id, params(&[]));
     let (overview, found) = tokio::join!(survey(&api), found);
     let frame = with_health(frame, &api, &overview);
     let volume = given.one("volume").unwrap_or_default().to_owned();
     Ok(html(&OperationPage { frame, operation: found?.0, volume }))
 }
 
-pub(super) async fn notifications(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
+pub(super) async fn notifications(api: Context, Extension(frame): Extension<Frame>) -> Answer {
     let (overview, listed) = tokio::join!(survey(&api), receivers::list(api.clone(), params(&[])));
     let frame = with_health(frame, &api, &overview);
     Ok(html(&NotificationsPage { frame, receivers: listed?.0 }))
 }
 
-pub(super) async fn projects(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
-    let (overview, listed) = tokio::join!(survey(&api), projects::list(api.clone(), params(&[])));
+pub(super) async fn projects(api: Context, Extension(frame): Extension<Frame>) -> Answer {
+    let (overview, listed) = tokio::join!(survey(&api), projects::list(api.scope(), params(&[])));
     let frame = with_health(frame, &api, &overview);
     Ok(html(&ProjectsPage { frame, projects: listed?.0 }))
 }

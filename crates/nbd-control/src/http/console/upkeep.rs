@@ -10,16 +10,16 @@ use serde_json::{Map, Value};
 
 use super::bodies::seconds;
 use super::values::{Outcome, params};
+use crate::background::Context;
 use crate::http::input::{Body, Fields, Params, Segments};
 use crate::http::{jobs, projects, receivers, repositories};
 use crate::service::problem::ErrorResponse;
-use crate::service::scope::Scope;
 
 type Object = Map<String, Value>;
 
 /// `submitted` also has the secrets, which `values` lacks.
 pub(super) async fn run(
-    api: Scope,
+    api: Context,
     change: Upkeep,
     values: &FormValues,
     submitted: &Params,
@@ -38,23 +38,23 @@ pub(super) async fn run(
         }
         Upkeep::AddJob => {
             let replace = object.remove("replace").is_some().to_string();
-            jobs::add(api, params(&[("replace", &replace)]), body(object)).await.map(drop)
+            jobs::add(api.scope, params(&[("replace", &replace)]), body(object)).await.map(drop)
         }
         Upkeep::RunJob { name } => {
-            let (_, Json(operation)) = jobs::run(api, Segments(name), none).await?;
+            let (_, Json(operation)) = jobs::run(api.scope, Segments(name), none).await?;
             return Ok(Outcome::Started(operation.id));
         }
-        Upkeep::RemoveJob { name } => jobs::remove(api, Segments(name), none).await.map(drop),
+        Upkeep::RemoveJob { name } => jobs::remove(api.scope, Segments(name), none).await.map(drop),
         Upkeep::AddRepository => {
             let object = with_credentials(object, submitted)?;
             repositories::add(api, none, body(object)).await.map(drop).map_err(mark_key_file)
         }
         Upkeep::RemoveRepository { name } => {
-            repositories::remove(api, Segments(name), none).await.map(drop)
+            repositories::remove(api.scope, Segments(name), none).await.map(drop)
         }
         Upkeep::AddReceiver => {
             object.insert("url".to_owned(), secret(submitted, "url").into());
-            receivers::add(api, none, body(object)).await.map(drop)
+            receivers::add(api.scope, none, body(object)).await.map(drop)
         }
         Upkeep::TestReceiver { name } => {
             let Json(delivery) = receivers::test(api, Segments(name), none).await?;
@@ -64,7 +64,7 @@ pub(super) async fn run(
             delivery.error.map_or(Ok(()), failed)
         }
         Upkeep::RemoveReceiver { name } => {
-            receivers::remove(api, Segments(name), none).await.map(drop)
+            receivers::remove(api.scope, Segments(name), none).await.map(drop)
         }
         Upkeep::Pause => receivers::pause(api, none, body(object)).await.map(drop),
         Upkeep::SetQuota => {
@@ -72,7 +72,9 @@ pub(super) async fn run(
             if object.is_empty() {
                 return Err(ErrorResponse::invalid("/quota", "enter at least one of the limits"));
             }
-            projects::update(api, Segments(values.name.clone()), none, body(object)).await.map(drop)
+            projects::update(api.scope, Segments(values.name.clone()), none, body(object))
+                .await
+                .map(drop)
         }
     };
     done.map(|()| Outcome::Changed)

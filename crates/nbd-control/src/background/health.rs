@@ -5,12 +5,13 @@ use std::time::Duration;
 use nbd_api::ClusterHealth;
 use nbd_health::overview::{AccessView, Overview};
 
-use super::sealing;
-use super::state::Api;
-use crate::background::{jobs, notifications, repositories};
+use super::{Background, jobs, notifications, repositories};
+use crate::service::sealing;
+use crate::service::state::Api;
+
 use crate::tokens::Tokens;
 
-impl Api {
+impl Background {
     pub(crate) async fn cluster_health(&self) -> ClusterHealth {
         let mut overview = survey(self, self.list_deadline()).await;
         overview.ask_families(&self.cluster).await;
@@ -20,17 +21,21 @@ impl Api {
 
 /// Collects all that health needs. The control APIs are asked at the same time as the nodes, so
 /// a dead machine delays the answer only once.
-pub(crate) async fn survey(api: &Api, time: Duration) -> Overview {
+pub(crate) async fn survey(api: &Background, time: Duration) -> Overview {
     let (mut overview, access) = tokio::join!(Overview::with_plan(&api.cluster, time), access(api));
     overview.own_tls = api.cluster.id_search().cluster().security().status();
     overview.token_file_error = api.tokens.as_ref().and_then(Tokens::reload_error);
     let recorded = api.access_record().map(|record| record.tokens()).unwrap_or_default();
     overview.has_project_tokens = api.tokens.as_ref().is_some_and(Tokens::has_projects)
         || recorded.iter().any(|token| token.project.is_some());
-    let sources =
-        [jobs::warnings, repositories::warnings, notifications::warnings, sealing::warnings];
-    overview.of_records.extend(sources.iter().flat_map(|warnings| warnings(api)));
-    overview.of_records.extend(api.records.warnings());
+    overview.of_records = [
+        jobs::warnings(api),
+        repositories::warnings(api),
+        notifications::warnings(api),
+        sealing::warnings(api),
+        api.records.warnings(),
+    ]
+    .concat();
     overview.lacks_token_file = !api.uses_tokens();
     overview.access = access;
     overview
