@@ -2,6 +2,7 @@
 //!
 //! - `repositories`, `jobs`, `restores`: the cluster's own backups, which run in `copies`.
 //! - `notifications`: sends the problems of health to receivers.
+//! - `tasks`: starts a task for each entry of a record, and stops work whose lease is lost.
 //! - `health`, `operations`: add this work to the warnings and the operations of the cluster.
 
 pub(crate) mod copies;
@@ -11,6 +12,7 @@ pub(crate) mod notifications;
 pub(crate) mod operations;
 pub(crate) mod repositories;
 pub(crate) mod restores;
+mod tasks;
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -14,7 +14,6 @@ pub(crate) mod search;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use nbd_backup::store::{Location, PortableSettings, StoreErrorKind};
 use nbd_backup::{Catalog, Error, Id, Key, Repository};
@@ -32,9 +31,6 @@ use crate::service::scope::Scope;
 use crate::service::sealing::Sealed;
 use crate::service::state::Api;
 
-/// How often a task looks at this process's copy of the records and notes.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
 /// The most characters of a failure in a note or a record.
 pub(crate) const CAUSE_CHARS_MAX: usize = 500;
 
@@ -48,6 +44,8 @@ pub(crate) struct State {
     scans: Mutex<BTreeMap<u64, scans::Slot<(Repository, Catalog)>>>,
     /// The notes of a process have room for one question.
     asking: Mutex<()>,
+    /// The results of this process's  checks.
+    checked: parking_lot::Mutex<reach::Note>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -187,8 +185,7 @@ pub(crate) fn list(api: &Scope) -> Vec<nbd_api::repository::Repository> {
 /// Checks the repositories and answers other control APIs, until the shutdown.
 pub(crate) async fn run(api: &Arc<Background>) {
     tokio::select! {
-        () = api.shutdown.started() => {}
-        () = reach::keep_checking(api) => {}
+        () = reach::run_checks(api) => {}
         () = questions::keep_answering::<Access>(api) => {}
         () = questions::keep_answering::<search::Search>(api) => {}
     }

@@ -1,29 +1,25 @@
 //! Asks for the lease of each job. Its holder starts the runs, and records their results.
 
 use std::collections::BTreeSet;
-use std::pin::pin;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use jiff::Timestamp;
 use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::pass::Pass;
 use super::record::{Jobs, Outcome, RunId, RunState, StoredJob};
 use super::tally::{Note, Tally};
 use super::{health, topic, views, volumes};
+use crate::background::tasks::{Leased, POLL_INTERVAL, run_each, run_leased};
 use crate::background::{Background, repositories};
 use crate::service::peers::Lease;
 use crate::service::problem::ErrorResponse;
-
-/// How often the record and the clock are read. Both are local.
-const TICK: Duration = Duration::from_millis(250);
 
 /// The pause before failed volumes are tried again. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
@@ -41,20 +37,12 @@ const MATCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Takes part in all jobs whose repository this process can use, until the shutdown.
 pub(crate) async fn run(api: &Arc<Background>) {
-    let (mut names, mut runners) = (BTreeSet::<String>::new(), FuturesUnordered::new());
-    while !api.shutdown.has_started() {
-        for job in &api.stored::<Jobs>().jobs {
-            if is_suited(&api, job) && names.insert(job.name().to_owned()) {
-                runners.push(Runner::new(Arc::clone(&api), job.name()).run());
-            }
-        }
-        tokio::select! {
-            Some(name) = runners.next() => { names.remove(&name); }
-            () = sleep(TICK) => {}
-            () = api.shutdown.started() => {}
-        }
-    }
-    let _ = timeout(SHUTDOWN_GRACE, runners.count()).await;
+    let next = |names: &BTreeSet<String>| {
+        let record = api.stored::<Jobs>();
+        let job = record.jobs.iter().find(|it| !names.contains(it.name()) && is_suited(api, it))?;
+        Some((job.name().to_owned(), Runner::new(Arc::clone(api), job.name()).run()))
+    };
+    run_each(&api.shutdown, SHUTDOWN_GRACE, next).await;
 }
 
 fn is_suited(api: &Background, job: &StoredJob) -> bool {
@@ -89,8 +77,8 @@ impl Runner {
         }
     }
 
-    /// Returns the job's name once this process has no part in it any more.
-    async fn run(mut self) -> String {
+    /// Ends once this process has no part in the job any more.
+    async fn run(mut self) {
         while let Some(job) = self.job() {
             if !self.has_lease() {
                 self.follow(&job);
@@ -99,10 +87,9 @@ impl Runner {
                 tracing::warn!(job = %self.name, %cause, "cannot record the state of a job");
                 sleep(PAUSE_MIN).await;
             }
-            sleep(TICK).await;
+            sleep(POLL_INTERVAL).await;
         }
         self.api.peers.withdraw(&topic(&self.name));
-        self.name
     }
 
     fn job(&self) -> Option<StoredJob> {
@@ -176,16 +163,15 @@ impl Runner {
         let (api, tally) = (Arc::clone(&self.api), Arc::clone(&self.tally));
         let stop = CancellationToken::new();
         let pass = Pass { api, job: job.clone(), tally, stop: stop.clone() };
-        let mut work = pin!(self.api.copies.threads.run(Box::pin(pass.run())));
-        while self.has_lease() && self.job().is_some_and(|it| it.wants(job.run_id())) {
-            if let Ok(outcome) = timeout(TICK, &mut work).await {
-                return Some(outcome);
-            }
-            self.publish();
+        let work = self.api.copies.threads.run(Box::pin(pass.run()));
+        let is_wanted = || self.job().is_some_and(|it| it.wants(job.run_id()));
+        let lease = self.lease.as_ref()?;
+        match run_leased(lease, is_wanted, || self.publish(), || stop.cancel(), STOP_GRACE, work)
+            .await
+        {
+            Leased::Ended(outcome) => Some(outcome),
+            Leased::Stopped(_) => None,
         }
-        stop.cancel();
-        let _ = timeout(STOP_GRACE, work).await;
-        None
     }
 
     async fn end(&mut self, before: &StoredJob, outcome: &Outcome) -> Result<(), ErrorResponse> {

@@ -7,17 +7,18 @@ use std::time::Duration;
 use nbd_api::Timestamp;
 use nbd_api::receiver::{AddReceiver, Delivery};
 use nbd_notify::{Destination, FindProxy, Message, SendError};
-use nbd_service::tasks::TaskSet;
+
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::warn;
 
 use super::journal::{self, Place};
 use super::{ATTEMPTS_TOPIC, Notifications, StoredReceiver, purpose};
 use crate::background::Background;
+use crate::background::tasks::{run_each, until};
 use crate::service::peers::Lease;
 
-/// The time between two looks at the record.
-const TICK: Duration = Duration::from_millis(500);
+/// The least time between two messages.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
 
 /// A process that has just started waits this long for a leader, before it sends by itself.
 const START_PATIENCE: Duration = Duration::from_secs(10);
@@ -34,33 +35,21 @@ pub(super) struct Attempt {
 
 pub(super) async fn run(api: &Arc<Background>) {
     let _ = timeout(START_PATIENCE, until(|| api.peers.has_leader())).await;
-    let (mut tasks, mut served) = (TaskSet::<String>::new(), BTreeSet::new());
-    loop {
-        for (name, receiver) in &api.stored::<Notifications>().receivers {
-            if served.insert(name.clone()) {
-                tasks.spawn(serve(Arc::clone(api), receiver.clone()));
-            }
-        }
-        tokio::select! {
-            Some(Ok(name)) = tasks.join_next() => { served.remove(&name); }
-            () = sleep(TICK) => {}
-        }
-    }
+    let next = |served: &BTreeSet<String>| {
+        let record = api.stored::<Notifications>();
+        let (name, receiver) = record.receivers.iter().find(|(name, _)| !served.contains(*name))?;
+        Some((name.clone(), serve(api, receiver.clone())))
+    };
+    run_each(&api.shutdown, Duration::ZERO, next).await;
 }
 
-async fn until(condition: impl Fn() -> bool) {
-    while !condition() {
-        sleep(TICK).await;
-    }
-}
-
-/// Returns the receiver's name, once it is removed or replaced.
-async fn serve(api: Arc<Background>, receiver: StoredReceiver) -> String {
+/// Ends once the receiver is removed or replaced.
+async fn serve(api: &Background, receiver: StoredReceiver) {
     let name = &receiver.public.name;
     let work = async {
         match receiver.public.heartbeat_seconds {
-            Some(seconds) => send_heartbeats(&api, &receiver, Duration::from_secs(seconds)).await,
-            None => send_problems(&api, &receiver).await,
+            Some(seconds) => send_heartbeats(api, &receiver, Duration::from_secs(seconds)).await,
+            None => send_problems(api, &receiver).await,
         }
     };
     tokio::select! {
@@ -69,7 +58,6 @@ async fn serve(api: Arc<Background>, receiver: StoredReceiver) -> String {
         () = work => {}
     }
     api.notifications.attempts.lock().remove(name);
-    name.clone()
 }
 
 async fn send_problems(api: &Background, receiver: &StoredReceiver) {
@@ -87,7 +75,7 @@ async fn send_problems(api: &Background, receiver: &StoredReceiver) {
         }
         drop(lease);
         let has_failed = !attempt.has_arrived;
-        sleep(if has_failed { pause } else { TICK }).await;
+        sleep(if has_failed { pause } else { PAUSE_MIN }).await;
         pause = if has_failed { RETRY_MAX.min(pause * 2) } else { RETRY_MIN };
     }
 }

@@ -15,7 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use super::questions::{Question, Reply, ask, ask_here};
 use super::reach::{CHECK_PATIENCE, Reach, other_checkers};
-use super::{Access, Entry, POLL_INTERVAL, Repositories, Secrets, json_bytes, unknown};
+use super::{Access, Entry, Repositories, Secrets, json_bytes, unknown};
+use crate::background::tasks::POLL_INTERVAL;
 use crate::background::{Background, Context, jobs, restores};
 use crate::service::problem::ErrorResponse;
 use crate::service::records::check_name;

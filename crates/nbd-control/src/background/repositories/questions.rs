@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::POLL_INTERVAL;
 use crate::background::Background;
+use crate::background::tasks::POLL_INTERVAL;
 
 /// The notes of a process have room for this many answers of one kind. Further questions wait.
 const ANSWERS_MAX: usize = 2;

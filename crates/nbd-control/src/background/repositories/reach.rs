@@ -1,17 +1,17 @@
 //! Which control APIs can use a repository. Each tries it regularly, and publishes the result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_api::{HealthWarning, WarningKind};
-use nbd_service::tasks::TaskSet;
-use tokio::sync::watch;
+
 use tokio::time::{sleep, timeout};
 
 use super::questions::too_slow;
-use super::{Entry, POLL_INTERVAL, Repositories};
+use super::{Entry, Repositories};
 use crate::background::Background;
+use crate::background::tasks::{run_each, until};
 use crate::service::state::Api;
 
 const TOPIC: &str = "repository-reach";
@@ -29,7 +29,7 @@ pub(super) const CHECK_PATIENCE: Duration = Duration::from_secs(12);
 type Checked = Option<Result<(), String>>;
 
 /// The results of one process, by the revision of their entry.
-type Note = BTreeMap<u64, Checked>;
+pub(super) type Note = BTreeMap<u64, Checked>;
 
 /// What the running control APIs say about one repository.
 #[derive(Debug, Default)]
@@ -124,46 +124,52 @@ pub(super) fn other_checkers(api: &Api) -> Vec<String> {
     peers.filter(|peer| peer != api.peers.name()).collect()
 }
 
-/// Never returns.
-pub(super) async fn keep_checking(api: &Arc<Background>) {
-    // Dropping a set ends its task.
-    let mut checks = BTreeMap::<u64, (watch::Receiver<Checked>, TaskSet<()>)>::new();
-    let mut published = None;
-    loop {
+/// Checks each repository until the shutdown.
+pub(super) async fn run_checks(api: &Arc<Background>) {
+    // Even an empty note tells the others that this process has a sealing key.
+    api.peers.publish(TOPIC, &Note::new());
+    let next = |running: &BTreeSet<u64>| {
         let record = api.stored::<Repositories>();
-        checks.retain(|revision, _| record.by_name.values().any(|it| it.revision == *revision));
-        let mut note = Note::new();
-        for entry in record.by_name.values() {
-            let (result, _) = checks.entry(entry.revision).or_insert_with(|| {
-                let ((sender, result), mut task) = (watch::channel(None), TaskSet::new());
-                task.spawn(check_regularly(Arc::clone(api), entry.clone(), sender));
-                (result, task)
-            });
-            note.insert(entry.revision, result.borrow().clone());
-        }
-        if published.as_ref() != Some(&note) {
-            api.peers.publish(TOPIC, &note);
-            published = Some(note);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+        let entry = record.by_name.values().find(|it| !running.contains(&it.revision))?;
+        Some((entry.revision, check_while_listed(api, entry.clone())))
+    };
+    run_each(&api.shutdown, Duration::ZERO, next).await;
 }
 
-async fn check_regularly(api: Arc<Background>, entry: Entry, results: watch::Sender<Checked>) {
+async fn check_while_listed(api: &Background, entry: Entry) {
+    let is_gone =
+        || api.stored::<Repositories>().by_name.values().all(|it| it.revision != entry.revision);
+    change_note(api, |note| note.insert(entry.revision, None));
+    tokio::select! {
+        biased;
+        () = until(is_gone) => {}
+        () = check_regularly(api, &entry) => {}
+    }
+    change_note(api, |note| note.remove(&entry.revision));
+}
+
+fn change_note<T>(api: &Background, change: impl FnOnce(&mut Note) -> T) {
+    let mut note = api.repositories.checked.lock();
+    change(&mut note);
+    api.peers.publish(TOPIC, &*note);
+}
+
+async fn check_regularly(api: &Background, entry: &Entry) {
+    let publish = |result| change_note(api, |note| note.insert(entry.revision, Some(result)));
     let mut works = false;
     loop {
         // A bucket with versions would keep each write, so it gets one only while in doubt.
-        let mut check = Box::pin(check(&api, &entry, !works || entry.access.is_directory()));
+        let mut check = Box::pin(check(api, entry, !works || entry.access.is_directory()));
         let result = match timeout(CHECK_PATIENCE, &mut check).await {
             Ok(result) => result,
             Err(_) => {
-                results.send_replace(Some(Err(too_slow(CHECK_PATIENCE))));
+                publish(Err(too_slow(CHECK_PATIENCE)));
                 // On a file server that hangs, each new attempt would block another thread.
                 check.await
             }
         };
         works = result.is_ok();
-        results.send_replace(Some(result));
+        publish(result);
         sleep(if works { CHECK_INTERVAL } else { RETRY_INTERVAL }).await;
     }
 }

@@ -5,14 +5,11 @@
 //!
 //! The record says how far a runner has come, so no successor writes into a reopened volume.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use nbd_access::{Principal, Project};
+use nbd_access::Principal;
 use nbd_api::Timestamp;
 use nbd_api::operation::{Progress, ProgressUnit};
 use nbd_api_client::requests;
@@ -24,7 +21,8 @@ use nbd_rpc::v1::Event;
 use tokio::time::{sleep, timeout};
 
 use super::record::{Outcome, REOPENED, Restore, Restores, Stage};
-use crate::background::repositories::{self, CAUSE_CHARS_MAX, POLL_INTERVAL};
+use crate::background::repositories::{self, CAUSE_CHARS_MAX};
+use crate::background::tasks::{Leased, POLL_INTERVAL, run_each, run_leased};
 use crate::background::{Background, copies};
 use crate::service::problem::{ErrorResponse, shortened};
 use crate::service::state::Api;
@@ -42,6 +40,9 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 /// some time by itself.
 const ATTEMPTS_MAX: u32 = 4;
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// The id and the project of each restore that this process runs.
+type Running = BTreeSet<(String, Option<String>)>;
 
 /// The outages since a restore has last written data.
 #[derive(Default)]
@@ -73,26 +74,17 @@ impl From<ErrorResponse> for Setback {
 
 /// Takes on the restores that no control API runs, until the shutdown.
 pub(crate) async fn run(api: &Arc<Background>) {
-    let mut owners = BTreeMap::<String, Option<Project>>::new();
-    let mut runs = FuturesUnordered::<BoxFuture<'static, String>>::new();
-    while !api.shutdown.has_started() {
-        while let Some(restore) = next(&api, &owners) {
-            owners.insert(restore.id.clone(), restore.project());
-            let api = Arc::clone(&api);
-            runs.push(Box::pin(async move {
-                run_under_lease(&api, &restore).await;
-                // A restore that this process has given back first goes to the others.
-                sleep(POLL_INTERVAL).await;
-                restore.id
-            }));
-        }
-        tokio::select! {
-            Some(id) = runs.next() => drop(owners.remove(&id)),
-            () = sleep(POLL_INTERVAL) => {}
-            () = api.shutdown.started() => {}
-        }
-    }
-    let _ = timeout(STOP_GRACE, runs.count()).await;
+    let start = |running: &Running| {
+        let restore = next(api, running)?;
+        let key = (restore.id.clone(), project_name(&restore));
+        let task = async move {
+            run_under_lease(api, &restore).await;
+            // A restore that this process has given back first goes to the others.
+            sleep(POLL_INTERVAL).await;
+        };
+        Some((key, task))
+    };
+    run_each(&api.shutdown, STOP_GRACE, start).await;
 }
 
 /// What `runner` has last published about a restore.
@@ -101,19 +93,23 @@ pub(super) fn progress(api: &Api, id: &str, runner: &str) -> Option<Progress> {
     (total > 0).then_some(Progress { done, total, unit: ProgressUnit::Bytes, seconds_left: None })
 }
 
-/// The oldest restore that this process can take on, beside those with the projects in `owners`.
-fn next(api: &Background, owners: &BTreeMap<String, Option<Project>>) -> Option<Restore> {
-    if owners.len() >= RUNNING_MAX || !api.peers.has_leader() {
+/// The oldest restore that this process can take on, beside those that it runs.
+fn next(api: &Background, running: &Running) -> Option<Restore> {
+    if running.len() >= RUNNING_MAX || !api.peers.has_leader() {
         return None;
     }
     let record = api.stored::<Restores>();
     let free = record.open().find(|it| {
-        !owners.contains_key(&it.id)
-            && it.project().is_none_or(|own| owners.values().flatten().all(|other| *other != own))
+        let own = project_name(it);
+        running.iter().all(|(id, project)| *id != it.id && (own.is_none() || *project != own))
             && api.peers.holder(&it.id).is_none()
             && repositories::is_suited(api, &it.repository)
     });
     free.cloned()
+}
+
+fn project_name(restore: &Restore) -> Option<String> {
+    restore.project().map(|project| project.to_string())
 }
 
 fn is_open(api: &Background, id: &str) -> bool {
@@ -127,23 +123,16 @@ async fn run_under_lease(api: &Arc<Background>, restore: &Restore) {
         return;
     }
     let progress = copies::progress(id.to_owned());
-    let is_ours = || lease.is_held() && is_open(api, id) && !api.shutdown.has_started();
-    let report = async {
-        while is_ours() {
-            api.peers.publish(id, &progress.bytes());
-            sleep(POLL_INTERVAL).await;
-        }
-        progress.cancel();
-        sleep(STOP_GRACE).await;
-    };
-    let outcome = tokio::select! {
-        outcome = run_attempts(api, restore, &progress) => outcome,
-        () = report => None,
-    };
+    let is_wanted = || is_open(api, id) && !api.shutdown.has_started();
+    let report = || api.peers.publish(id, &progress.bytes());
+    let work = run_attempts(api, restore, &progress);
+    let result =
+        run_leased(&lease, is_wanted, report, || progress.cancel(), STOP_GRACE, work).await;
     api.peers.withdraw(id);
     // A successor or the shutdown may have caused a failure, which then must not end the restore.
-    let counts = |it: &Outcome| matches!(it, Outcome::Done { .. }) || is_ours();
-    if let Some(outcome) = outcome.filter(counts) {
+    if let Leased::Ended(Some(outcome))
+    | Leased::Stopped(Some(Some(outcome @ Outcome::Done { .. }))) = result
+    {
         finish(api, restore, &outcome).await;
     }
 }
