@@ -21,15 +21,15 @@ use nbd_backup::{BackupReport, PruneOptions, Repository};
 use nbd_model::is_snapshot_name;
 
 pub use self::job::{Attempt, JobBackups, JobRules};
-use super::clone;
 use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, Invalid, NotFound, Unavailable};
 use super::managed::ManagedCluster;
 pub use super::manifest::SavedVolume;
 use super::outcome::{FailedVolumes, Outcome};
 use super::progress::{Call, Progress};
-use super::restore::UNFINISHED;
-use crate::{fill, human, standby};
+use crate::state::VolumeState;
+
+use crate::human;
 
 /// During a round, a standby mixes old and new data.
 const IS_STANDBY: &str = "it is a standby, so back up its source";
@@ -149,15 +149,12 @@ type WhyUnfit = fn(&Volume) -> Option<&'static str>;
 
 /// Why a volume may hold a mix of old and new data.
 fn why_incomplete(volume: &Volume) -> Option<&'static str> {
-    let filler = fill::unfinished_by(volume);
-    if standby::source_of(volume).is_some() {
-        Some(IS_STANDBY)
-    } else if filler == Some(FillKind::Copy) || volume.description.starts_with(clone::UNFINISHED) {
-        Some("it is an unfinished copy")
-    } else if filler == Some(FillKind::Restore) || volume.description.starts_with(UNFINISHED) {
-        Some("its restore is unfinished")
-    } else {
-        filler.map(|_| "its import is unfinished")
+    match VolumeState::of(volume) {
+        VolumeState::Whole => None,
+        VolumeState::Standby => Some(IS_STANDBY),
+        VolumeState::Unfinished(FillKind::Copy) => Some("it is an unfinished copy"),
+        VolumeState::Unfinished(FillKind::Restore) => Some("its restore is unfinished"),
+        VolumeState::Unfinished(_) => Some("its import is unfinished"),
     }
 }
 

@@ -27,12 +27,11 @@ use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_nam
 use super::progress::Call;
 use super::remote::Remote;
 use super::writer::{self, Writer};
-use super::{claim, import, verify};
+use super::{import, verify};
 use crate::human;
+use crate::state::VolumeState;
 use crate::volume_ref::VolumeRef;
-
-/// Starts the description of a new volume. The snapshot's id follows.
-pub(super) const UNFINISHED: &str = "Do not use: nbdctl volume clone is still copying ";
+use crate::without_fill::{CLONE_MARK, claim};
 
 /// An attached snapshot.
 struct Original {
@@ -77,8 +76,7 @@ async fn encryption_of(source: &str, cluster: &ManagedCluster) -> Result<Option<
 }
 
 fn is_unfinished(volume: &Volume) -> bool {
-    fill::unfinished_by(volume) == Some(FillKind::Copy)
-        || volume.description.starts_with(UNFINISHED)
+    VolumeState::of(volume) == VolumeState::Unfinished(FillKind::Copy)
 }
 
 impl CopiedClone<'_> {
@@ -149,7 +147,7 @@ impl CopiedClone<'_> {
                 finished => finished,
             };
         }
-        let description = format!("{UNFINISHED}{}", original.known.id());
+        let description = format!("{CLONE_MARK}{}", original.known.id());
         let volume = match begun {
             None => {
                 let volume = self.create(original.content.size(), description).await?;
@@ -184,7 +182,7 @@ impl CopiedClone<'_> {
                 let CreateVolume { name, labels, .. } = self.request.clone();
                 let size = Some(original.content.size());
                 // Scripts wait until this description is gone.
-                let description = Some(format!("{UNFINISHED}{source}"));
+                let description = Some(format!("{CLONE_MARK}{source}"));
                 let begin = BeginFill { size, description, labels, ..begin };
                 match cluster.create_filled(&name, &begin, None).await? {
                     Some(volume) => cluster.attach_filler(volume, &id).await.map(Some),

@@ -1,7 +1,8 @@
 //! Begins and ends the fill of a volume. Meanwhile the shard admits only the writer of the copy.
 //!
 //! A call returns `None` if the cluster is below format level 7. The copy then marks the volume in
-//! a way that only other copies respect: by a label, a description or a [claim](crate::claim).
+//! a way that only other copies respect: by a label, a description or a
+//! [claim](crate::without_fill::claim).
 
 use std::time::Instant;
 
@@ -12,11 +13,11 @@ use nbd_proto::limits::STRING_BYTES_MAX;
 
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, NotFound};
+use crate::human;
 use crate::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster};
 use crate::snapshots::unique_name;
 use crate::standby::{branch, content_time};
 use crate::writer::{Writer, has_lost_right};
-use crate::{clone, human, restore};
 
 /// The bytes that `@single:ID,resume` adds to the name of a volume.
 const SUFFIX_BYTES: usize = 47;
@@ -35,17 +36,12 @@ pub(super) fn is_begun(volume: &Volume, kind: FillKind, source: &str) -> bool {
 
 /// Whether a restore or a copied clone has set this description for the time of its work.
 pub fn says_unfinished(description: &str) -> bool {
-    [restore::UNFINISHED, clone::UNFINISHED].iter().any(|mark| description.starts_with(mark))
+    crate::without_fill::marked_by(description).is_some()
 }
 
-/// The kind of the copy that has yet to complete `volume`.
+/// The kind of the copy whose fill keeps clients out of `volume`.
 pub(super) fn unfinished_by(volume: &Volume) -> Option<FillKind> {
     volume.fill.as_ref().map(|fill| fill.kind).filter(|kind| *kind != FillKind::Standby)
-}
-
-/// Fails if a copy has yet to complete `volume`.
-pub(super) fn require_finished(volume: &Volume) -> Result<(), Failure> {
-    unfinished_by(volume).map_or(Ok(()), |kind| Err(not_finished(kind, &volume.name)))
 }
 
 pub(super) fn not_finished(kind: FillKind, volume: &str) -> Failure {

@@ -14,7 +14,6 @@ use tokio::task::spawn_blocking;
 
 use self::target::{Image, Target};
 use super::backup_image::BackupImage;
-use super::claim::Claim;
 use super::difference::{Comparison, Ranges};
 use super::endpoint::Endpoint;
 use super::failure::Failure;
@@ -30,6 +29,7 @@ use super::resume::{self, ImportStart};
 use super::{RAW, engine, find_image, hints, shown_name, stream, verify};
 use crate::human;
 use crate::volume_ref::{self, SnapshotQuery, VolumeRef};
+use crate::without_fill::claim::Claim;
 
 /// What to import, and into which volume.
 #[derive(Debug, Clone)]

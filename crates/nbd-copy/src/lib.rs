@@ -18,12 +18,12 @@
 //! - `snapshots`: takes, attaches and deletes the snapshots that are copied.
 //! - [`volume_ref`]: checks that a volume exists and has not been replaced.
 //! - `writer`: holds a volume as its single writer; `fill`: keeps clients out until the copy ends.
-//! - [`standby`]: reads the state of a standby copy.
+//! - `state`: whether a volume is whole; [`standby`]: the rounds of a standby copy.
+//! - `without_fill`: the marks that stand for a fill below format level 7.
 //!
 //! The engine:
 //! - `engine`: copies pieces concurrently; `stream`: copies from and to pipes.
 //! - `verify`: compares the target with the source; `difference`: writes only what differs.
-//! - `claim`: keeps concurrent imports out of a volume that has no fill.
 //! - `journal`: saves the progress for the next run; `resume` decides whether an import resumes.
 //! - `progress`: tells the caller how a copy advances; `outcome`: the result for several volumes.
 //! - `failure`: the error of all calls; [`human`] formats sizes and names in messages.
@@ -44,7 +44,7 @@ mod api;
 pub mod backup;
 mod backup_choice;
 mod backup_image;
-mod claim;
+
 pub mod clone;
 mod difference;
 mod endpoint;
@@ -76,9 +76,11 @@ mod resume;
 mod servers;
 mod snapshots;
 pub mod standby;
+mod state;
 mod stream;
 mod verify;
 pub mod volume_ref;
+mod without_fill;
 mod writer;
 
 use nbd_proto::ExportName;

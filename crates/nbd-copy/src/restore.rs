@@ -5,14 +5,12 @@
 //! - `volume`: plans and carries out the restore of one volume.
 //! - `refill`: writes what differs into an existing volume.
 //! - `bookmark`: records the progress for the next run.
-//! - `marked`: restores into a cluster below format level 7.
 
 mod bookmark;
 mod groups;
-mod marked;
 mod refill;
-mod saved;
-mod volume;
+pub(crate) mod saved;
+pub(crate) mod volume;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,9 +28,6 @@ use super::{
     BackupChoice, BackupImage, Call, FailedVolumes, ManagedCluster, Outcome, Progress, Zeroed,
 };
 use crate::human;
-
-/// Starts the description of a volume while it is being restored without a fill.
-pub(super) const UNFINISHED: &str = "Do not use: nbdctl restore is still writing image ";
 
 /// What to restore.
 #[derive(Debug, Clone, Default)]

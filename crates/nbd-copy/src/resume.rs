@@ -2,12 +2,12 @@
 
 use anyhow::{Result, bail};
 
-use super::claim::{self, Claim};
 use super::endpoint::Endpoint;
 use super::failure::Failure;
 use super::failure::FailureKind::Conflict;
 use super::journal::{CopyParameters, JournalRecord};
 use super::verify;
+use crate::without_fill::claim::{self, Claim};
 
 /// Writing a claim allocates a whole chunk, so up to this many bytes before the claim may be
 /// allocated.

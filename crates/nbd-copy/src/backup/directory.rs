@@ -22,8 +22,8 @@ use crate::journal::with_suffix;
 use crate::managed::{ManagedCluster, export_name};
 use crate::manifest::{self, IMAGES_DIR, MANIFEST_FILE, Manifest, SavedVolume, UNFINISHED_FILE};
 use crate::snapshots::unique_name;
-use crate::{FailedVolumes, check_complete};
-use crate::{claim, human, standby};
+use crate::without_fill::claim;
+use crate::{FailedVolumes, check_complete, human, standby};
 
 /// Starts the label of a temporary snapshot. A hash of the directory follows.
 const TEMPORARY: &str = "temporary-";

@@ -10,12 +10,12 @@ use tokio::sync::Mutex;
 
 use super::identity::{identity_of, origin};
 use super::{IS_IMPORTING, WhyUnfit, refusal};
-use crate::claim;
 use crate::endpoint::Endpoint;
 use crate::engine::lock;
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, NotFound};
 use crate::managed::{ManagedCluster, export_name};
+use crate::without_fill::claim;
 
 /// The snapshots of one volume that belong to one repository.
 pub(super) struct VolumeSource<'a> {

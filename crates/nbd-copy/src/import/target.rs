@@ -10,7 +10,6 @@ use nbd_api_client::requests;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Options;
-use crate::claim::{self, Claim};
 use crate::endpoint::Endpoint;
 use crate::engine::CopyState;
 use crate::failure::Failure;
@@ -20,6 +19,7 @@ use crate::fill::{self, Rival};
 use crate::managed::ManagedCluster;
 use crate::remote::Remote;
 use crate::volume_ref::{self, VolumeRef};
+use crate::without_fill::claim::{self, Claim};
 use crate::writer::{self, Writer};
 use crate::{CopyOptions, human, resume, shown_name, standby};
 

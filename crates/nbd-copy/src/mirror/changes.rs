@@ -7,11 +7,11 @@ use nbd_api::{ChangedRange, FillKind, RangeKind, Snapshot};
 
 use super::part::Parts;
 use super::site::Site;
-use crate::claim;
 use crate::endpoint::{Endpoint, Region};
 use crate::engine::{PIECE, Planner, RangeCopy};
 use crate::failure::Failure;
 use crate::fill;
+use crate::without_fill::claim;
 
 /// About how many ranges of the standby a round keeps in memory. Each takes 24 bytes.
 const READ_AHEAD_MAX: usize = 1 << 20;

@@ -13,7 +13,8 @@ use super::site::Site;
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, NotFound, Unavailable};
 use crate::managed::ManagedCluster;
-use crate::{clone, fill, human, restore, standby, writer};
+use crate::state::VolumeState;
+use crate::{fill, human, standby, writer};
 
 /// A volume and the two clusters of its mirror.
 #[derive(Debug)]
@@ -192,14 +193,10 @@ pub(super) fn check_source(volume: &Volume) -> Result<(), RoundError> {
         let message = format!("the claim of volume {:?} was deleted", volume.name);
         return Err(RoundError::Refused(Failure::new(NotFound, message)));
     }
-    fill::require_finished(volume)?;
-    let marks = [(restore::UNFINISHED, FillKind::Restore), (clone::UNFINISHED, FillKind::Copy)];
-    if let Some((_, kind)) = marks.iter().find(|(mark, _)| volume.description.starts_with(mark)) {
-        return Err(fill::not_finished(*kind, &volume.name).into());
-    }
-    // During its own rounds, a standby has a mix of old and new data.
-    if standby::source_of(volume).is_none() {
-        return Ok(());
+    match VolumeState::of(volume) {
+        VolumeState::Whole => return Ok(()),
+        VolumeState::Unfinished(kind) => return Err(fill::not_finished(kind, &volume.name).into()),
+        VolumeState::Standby => {}
     }
     let message = format!("the source {} is itself a standby", human::name(&volume.name));
     let promote = Command::new("volume promote", &[&volume.name]).line(None);

@@ -23,25 +23,24 @@ use crate::endpoint::Endpoint;
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, NotFound, Other};
 use crate::file::LocalFile;
-use crate::human;
 use crate::manifest::{self, MANIFEST_FILE, UNFINISHED_FILE};
 use crate::outcome::FailedVolumes;
 use crate::progress::Progress;
 use crate::remote::if_readable;
-use crate::verify;
+use crate::{human, verify};
 
 /// A volume as the restore will leave it.
-pub(super) struct SavedVolume {
-    pub(super) name: String,
-    pub(super) size: u64,
-    pub(super) settings: VolumeSettings,
-    pub(super) image: Image,
+pub(crate) struct SavedVolume {
+    pub(crate) name: String,
+    pub(crate) size: u64,
+    pub(crate) settings: VolumeSettings,
+    pub(crate) image: Image,
     /// Whether `--as` has given it another name. It then is a new volume, like a clone.
     is_copy: bool,
 }
 
 /// The data of a saved volume.
-pub(super) enum Image {
+pub(crate) enum Image {
     File { path: PathBuf, checksum: String, had_clients: bool },
     Backup(Arc<BackupImage>),
 }
@@ -72,7 +71,7 @@ impl SavedVolume {
     }
 
     /// Identifies the data.
-    pub(super) fn image_id(&self) -> String {
+    pub(crate) fn image_id(&self) -> String {
         match &self.image {
             Image::File { checksum, .. } => checksum.clone(),
             Image::Backup(image) => image.id.to_string(),
@@ -102,7 +101,7 @@ impl SavedVolume {
     }
 
     /// Reads all data, and fails if any is damaged.
-    pub(super) async fn verify(&self, progress: &Arc<Progress>) -> Result<(), Failure> {
+    pub(crate) async fn verify(&self, progress: &Arc<Progress>) -> Result<(), Failure> {
         match &self.image {
             Image::Backup(image) => {
                 manifest::checksum(&Endpoint::Backup(Arc::clone(image)), progress).await?;
@@ -119,7 +118,7 @@ impl SavedVolume {
     }
 
     /// Whether `content` has the saved data.
-    pub(super) async fn equals(
+    pub(crate) async fn equals(
         &self,
         content: &Endpoint,
         progress: &Arc<Progress>,

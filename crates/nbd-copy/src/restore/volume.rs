@@ -16,16 +16,17 @@ use nbd_api::{
 use nbd_model::limits::LABELS_MAX;
 
 use super::bookmark::Bookmark;
-use super::marked::{Content, own_schedule, unfinished_description};
 use super::refill::{Refill, TEMPORARY};
 use super::saved::{Image, SavedVolume, is_copy_record};
-use super::{Journal, Milestone, Options, UNFINISHED};
+use super::{Journal, Milestone, Options};
 use crate::failure::FailureKind::{Conflict, Unavailable};
 use crate::failure::{Failure, FailureCause};
 use crate::fill::{self, Rival};
 use crate::managed::ManagedCluster;
 use crate::progress::Progress;
 use crate::snapshots::unique_name;
+use crate::without_fill::RESTORE_MARK;
+use crate::without_fill::restore::{Content, own_schedule, unfinished_description};
 use crate::{human, standby, verify, writer};
 
 const FENCE_HINT: &str =
@@ -56,10 +57,10 @@ pub(super) enum Applied {
 
 const IS_EQUAL: &str = "equals the backup";
 
-pub(super) struct Restore<'a> {
-    pub(super) options: &'a Options,
-    pub(super) cluster: &'a ManagedCluster,
-    pub(super) progress: &'a Arc<Progress>,
+pub(crate) struct Restore<'a> {
+    pub(crate) options: &'a Options,
+    pub(crate) cluster: &'a ManagedCluster,
+    pub(crate) progress: &'a Arc<Progress>,
     /// What to do about another run that still writes the same backup into the volume.
     pub(super) rival: Rival,
     pub(super) journal: Option<&'a Journal>,
@@ -68,7 +69,7 @@ pub(super) struct Restore<'a> {
 /// Fails if a restore has begun `volume` from another backup. A repository can get a newer one
 /// between two runs, and the half-written volume must not pass as an existing one.
 fn refuse_other_backup(saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
-    let marked = volume.description.strip_prefix(UNFINISHED).and_then(|it| it.split(';').next());
+    let marked = volume.description.strip_prefix(RESTORE_MARK).and_then(|it| it.split(';').next());
     let fill = volume.fill.as_ref().filter(|fill| fill.kind == FillKind::Restore);
     match (fill.map(|fill| fill.source.as_str()).or(marked), &saved.image) {
         (Some(id), Image::Backup(_)) if id != saved.image_id() => {
@@ -96,14 +97,14 @@ fn is_unchanged(then: &Volume, now: &Volume) -> bool {
         && now.description == then.description
 }
 
-pub(super) fn still_attached() -> Failure {
+pub(crate) fn still_attached() -> Failure {
     Failure::new(Conflict, "the volume has attached clients, so it was not replaced")
         .hint("detach them; `nbdctl session list` shows them")
         .hint(FENCE_HINT)
 }
 
 /// Passes on why the cluster protects a volume. Its hints name flags that a restore lacks.
-pub(super) fn not_replaced(refusal: Failure) -> Failure {
+pub(crate) fn not_replaced(refusal: Failure) -> Failure {
     let names_fence = refusal.cause() == Some(FailureCause::WriterHolds);
     let message = format!("the volume was not replaced: {}", refusal.without_notes());
 
@@ -130,7 +131,7 @@ fn plain_labels(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
 }
 
 /// The name of the snapshot that keeps what a restore replaces.
-pub(super) fn name_for_previous() -> String {
+pub(crate) fn name_for_previous() -> String {
     format!("before-restore-{:.3}", Timestamp::now())
 }
 
@@ -407,14 +408,14 @@ impl Restore<'_> {
         self.progress.info(&self.progress.summary(&done, saved.size, 0, started_at));
     }
 
-    pub(super) fn note_rules(&self, created: &Volume) {
+    pub(crate) fn note_rules(&self, created: &Volume) {
         if rule_labels(&created.labels).next().is_some() {
             self.progress.warn(&format!("note: restored the {}", human::rules_line(created)));
         }
     }
 
     /// Gives `volume` the labels of the backup, beside its own.
-    pub(super) async fn replace_labels(
+    pub(crate) async fn replace_labels(
         &self,
         saved: &SavedVolume,
         volume: &Volume,
@@ -443,7 +444,7 @@ impl Restore<'_> {
 
     /// Sets the schedule, the limits and the real description. An earlier schedule would take a
     /// snapshot of incomplete data, and earlier limits would slow the import.
-    pub(super) async fn finish(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
+    pub(crate) async fn finish(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
         let now = self.unchanged(volume).await?.volume;
         if let Some(schedule) = missing_schedule(saved, &now) {
             let snapshot_schedule = Some(schedule.to_owned());
@@ -495,7 +496,7 @@ impl Restore<'_> {
     }
 
     /// Fails if the volume was replaced, rolled back or completed. The plan can be hours old.
-    pub(super) async fn unchanged(&self, then: &Volume) -> Result<VolumeDetails, Failure> {
+    pub(crate) async fn unchanged(&self, then: &Volume) -> Result<VolumeDetails, Failure> {
         let now = self.cluster.details(&then.name).await?;
         now.filter(|now| is_unchanged(then, &now.volume)).ok_or_else(changed_meanwhile)
     }

@@ -9,21 +9,21 @@ use std::time::Instant;
 use nbd_api::{CreateVolume, Labels, ResizeVolume, UpdateVolume, Volume};
 use nbd_api_client::requests;
 
-use super::UNFINISHED;
-use super::saved::{Image, SavedVolume};
-use super::volume::{Restore, name_for_previous, not_replaced, still_attached};
+use super::{RESTORE_MARK, claim};
 use crate::failure::Failure;
 use crate::failure::FailureKind::{Conflict, Other};
 use crate::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, export_name};
+use crate::restore::saved::{Image, SavedVolume};
+use crate::restore::volume::{Restore, name_for_previous, not_replaced, still_attached};
 use crate::snapshots::unique_name;
-use crate::{claim, human, import, verify};
+use crate::{human, import, verify};
 
 /// Precedes the volume's own schedule in the description of an unfinished volume.
 const PAUSED_SCHEDULE: &str = "; the restore has paused the snapshot schedule ";
 
 /// What a volume holds that an earlier restore has begun.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Content {
+pub(crate) enum Content {
     /// The claim of an unfinished import. Only this is found without hashing the volume.
     Claimed,
     /// Only zeroes.
@@ -35,9 +35,9 @@ pub(super) enum Content {
 }
 
 /// The description of a volume while it is being restored.
-pub(super) fn unfinished_description(saved: &SavedVolume, schedule: Option<&str>) -> String {
+pub(crate) fn unfinished_description(saved: &SavedVolume, schedule: Option<&str>) -> String {
     let paused = schedule.map(|it| format!("{PAUSED_SCHEDULE}{it}")).unwrap_or_default();
-    format!("{UNFINISHED}{}{paused}", saved.image_id())
+    format!("{RESTORE_MARK}{}{paused}", saved.image_id())
 }
 
 fn foreign_data() -> Failure {
@@ -46,14 +46,14 @@ fn foreign_data() -> Failure {
 }
 
 /// The schedule of `volume`, even if a restore has paused it.
-pub(super) fn own_schedule(volume: &Volume) -> Option<&str> {
+pub(crate) fn own_schedule(volume: &Volume) -> Option<&str> {
     let paused = volume.description.split_once(PAUSED_SCHEDULE).map(|(_, schedule)| schedule);
     volume.snapshot_schedule.as_deref().or(paused)
 }
 
 impl Restore<'_> {
     /// Continues an earlier restore, or else starts over.
-    pub(super) async fn continue_marked(
+    pub(crate) async fn continue_marked(
         &self,
         saved: &SavedVolume,
         volume: &Volume,
@@ -72,7 +72,7 @@ impl Restore<'_> {
     }
 
     /// Restores into the existing volume. The snapshot `keep_as` gets its present content.
-    pub(super) async fn replace_marked(
+    pub(crate) async fn replace_marked(
         &self,
         saved: &SavedVolume,
         volume: &Volume,
@@ -109,7 +109,7 @@ impl Restore<'_> {
         self.import(saved, &volume, true).await
     }
 
-    pub(super) async fn create_marked(&self, saved: &SavedVolume) -> Result<(), Failure> {
+    pub(crate) async fn create_marked(&self, saved: &SavedVolume) -> Result<(), Failure> {
         let (size, description) = (Some(saved.size), unfinished_description(saved, None));
         let labels = saved.settings.labels.clone();
         let request =
@@ -146,7 +146,7 @@ impl Restore<'_> {
         self.finish(saved, volume).await
     }
 
-    pub(super) async fn content(
+    pub(crate) async fn content(
         &self,
         saved: &SavedVolume,
         volume: &Volume,

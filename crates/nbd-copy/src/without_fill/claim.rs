@@ -16,10 +16,10 @@ use anyhow::Result;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::endpoint::Endpoint;
-use super::failure::Failure;
-use super::failure::FailureKind::Conflict;
-use super::remote::KnownData;
+use crate::endpoint::Endpoint;
+use crate::failure::Failure;
+use crate::failure::FailureKind::Conflict;
+use crate::remote::KnownData;
 
 const SECTOR: u64 = 512;
 
@@ -37,19 +37,19 @@ const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The offset of the claim in a volume of `size` bytes. Returns `size` if the volume is too small
 /// for a claim.
-pub(super) const fn offset(size: u64) -> u64 {
+pub(crate) const fn offset(size: u64) -> u64 {
     if size < CLAIM { size } else { (size - CLAIM) / SECTOR * SECTOR }
 }
 
 /// A random token that identifies one import.
-pub(super) fn new_token() -> String {
+pub(crate) fn new_token() -> String {
     let number = || RandomState::new().build_hasher().finish();
     format!("{:016x}{:016x}", number(), number())
 }
 
 /// The right to write to a volume, until another import takes it over.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(crate) struct Claim {
     target: Endpoint,
     marker: Bytes,
     name: String,
@@ -61,7 +61,7 @@ impl Claim {
     ///
     /// # Errors
     /// Another import holds the claim, or is claiming the volume at the same time.
-    pub(super) async fn take(
+    pub(crate) async fn take(
         target: &Endpoint,
         name: &str,
         token: &str,
@@ -93,7 +93,7 @@ impl Claim {
     }
 
     /// Runs `work`, and aborts it if another import takes over the claim.
-    pub(super) async fn during<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(crate) async fn during<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         self.expect_marker(true);
         let done = tokio::select! {
             done = work => done?,
@@ -146,14 +146,14 @@ impl Claim {
 }
 
 /// Whether the import with `token` holds the claim on the volume.
-pub(super) async fn is_held_by(target: &Endpoint, token: &str) -> Result<bool> {
+pub(crate) async fn is_held_by(target: &Endpoint, token: &str) -> Result<bool> {
     let marker = marker(token);
     let fits = offset(target.size()) < target.size();
     Ok(fits && (read(target, 0).await? == marker || read(target, 1).await? == marker))
 }
 
 /// Whether any import has claimed the volume, and has not completed.
-pub(super) async fn is_present(target: &Endpoint) -> Result<bool> {
+pub(crate) async fn is_present(target: &Endpoint) -> Result<bool> {
     let fits = offset(target.size()) < target.size();
     Ok(fits
         && (read(target, 0).await?.starts_with(MAGIC) || read(target, 1).await?.starts_with(MAGIC)))
@@ -174,8 +174,8 @@ fn marker(token: &str) -> Bytes {
 mod tests {
     use std::sync::Arc;
 
-    use super::super::file::LocalFile;
     use super::*;
+    use crate::file::LocalFile;
 
     // Goal: of imports that begin at the same time, at most one copies.
     #[tokio::test]
