@@ -444,6 +444,12 @@ faults! {
         /// A follower answers reads during its resync.
         ResyncServes = "resync-serves",
     }
+
+    /// The broken rules of the control API's background work, with their names.
+    OF_JOBS {
+        /// A runner records no stage of a restore, so its successor repeats a finished one.
+        RestoreRepeated = "restore-repeated",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

@@ -9,11 +9,10 @@ use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tracing::info;
 
-use crate::damaged_log;
 use crate::host::Resolver;
-use crate::operator;
 use crate::scenario::Profile;
 use crate::world::World;
+use crate::{damaged_log, operator};
 
 /// Time for a service to stop before the simulation kills it.
 const STOP_MAX: u64 = 3 * SECOND;
@@ -203,6 +202,7 @@ impl Fault {
             Profile::Mixed => &[Self::Partition, Self::Takeover, Self::BlackHole],
             Profile::Migration => &[Self::Takeover, Self::Reset, Self::Kill],
             Profile::Groups => &[Self::Pause, Self::Reset, Self::Kill],
+            Profile::Jobs => &[Self::Kill, Self::Pause, Self::Restart],
             Profile::Membership => &[Self::Kill],
             Profile::Damage => &[
                 Self::NewDisk,

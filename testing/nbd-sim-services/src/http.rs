@@ -1,5 +1,7 @@
 //! HTTP requests from the machine of the clients. Blocking HTTP clients would stop the simulation.
 
+use std::net::SocketAddr;
+
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -23,17 +25,16 @@ pub(crate) async fn request(
     path: &str,
     body: &Value,
 ) -> anyhow::Result<Response> {
-    request_with_key(machine, method, path, None, body).await
+    request_with_key(endpoint(machine, HTTP), method, path, None, body).await
 }
 
 async fn request_with_key(
-    machine: usize,
+    host: SocketAddr,
     method: &str,
     path: &str,
     key: Option<&str>,
     body: &Value,
 ) -> anyhow::Result<Response> {
-    let host = endpoint(machine, HTTP);
     let key = key.map(|key| format!("Idempotency-Key: {key}\r\n")).unwrap_or_default();
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let mut stream = TcpStream::connect(host).await?;
@@ -53,12 +54,16 @@ async fn request_with_key(
 /// A client of the control API.
 #[derive(Clone, Copy)]
 pub(crate) struct Api {
-    machine: usize,
+    address: SocketAddr,
 }
 
 impl Api {
-    pub(crate) const fn new(scenario: &Scenario) -> Self {
-        Self { machine: scenario.control_machine() }
+    pub(crate) fn new(scenario: &Scenario) -> Self {
+        Self::at(endpoint(scenario.control_machine(), HTTP))
+    }
+
+    pub(crate) const fn at(address: SocketAddr) -> Self {
+        Self { address }
     }
 
     /// Sends a request, and repeats it after each 503, as the manual advises.
@@ -86,7 +91,7 @@ impl Api {
         loop {
             // The control API itself has no faults, but may not listen yet.
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-            let response = request_with_key(self.machine, method, &full_path, key, body).await?;
+            let response = request_with_key(self.address, method, &full_path, key, body).await?;
             let (status, detail) = (response.status, &response.body["detail"]);
             info!(method, path, %body, status, %detail, "control API answered");
             if status != 503 {

@@ -12,6 +12,7 @@
 //! plays fixed sequences of faults. `growth` lets nodes join and leave, and splits shards.
 //! `residents` must survive these splits. `life` plays years of losses and repairs.
 //! `migrations` moves virtual machines between hosts. `groups` takes snapshots at one instant.
+//! `jobs` lets the cluster back up and restore a volume, while the runners die.
 
 mod bursts;
 mod client;
@@ -23,6 +24,7 @@ mod growth;
 mod host;
 mod http;
 mod incidents;
+mod jobs;
 mod life;
 mod machine;
 mod migrations;

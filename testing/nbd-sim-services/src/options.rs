@@ -19,6 +19,9 @@ const MIGRATION_PERIOD: u64 = 16;
 /// One seed in this many takes groups of snapshots, for the same reason.
 const GROUPS_PERIOD: u64 = 16;
 
+/// One seed in this many runs backup jobs and restores, for the same reason.
+const JOBS_PERIOD: u64 = 16;
+
 /// One seed in this many renames volumes, if its profile allows it.
 const RENAMES_PERIOD: u64 = 3;
 
@@ -61,6 +64,7 @@ impl WorldOptions {
             () if seed % LIFE_PERIOD == GROWTH_PERIOD / 2 => Some(Profile::Life),
             () if seed % MIGRATION_PERIOD == 12 => Some(Profile::Migration),
             () if seed % GROUPS_PERIOD == 10 => Some(Profile::Groups),
+            () if seed % JOBS_PERIOD == 6 => Some(Profile::Jobs),
             () => seed.is_multiple_of(GROWTH_PERIOD).then_some(Profile::Growth),
         };
         let renames = seed.is_multiple_of(RENAMES_PERIOD) && self.fault.is_none();

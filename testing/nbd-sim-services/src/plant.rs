@@ -28,6 +28,7 @@ impl Plant {
                 Fault::OF_WAITING_CONNECTIONS,
                 Fault::OF_GROUPS,
                 Fault::OF_LOCAL_READS,
+                Fault::OF_JOBS,
                 &[("late-votes-ignored", Fault::LateVotesIgnored)],
             ];
             all.chain(lists.into_iter().flatten().map(|&(name, of)| (name, Self::Earlier(of))))

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use nbd_model::LogIndex;
 use nbd_sim::history::History;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::growth::{Absences, Census};
+use crate::jobs::Sighting;
 use crate::releases::Releases;
 use crate::residents::Resident;
 use crate::scenario::Scenario;
@@ -27,6 +29,8 @@ pub(crate) struct Records {
     pub(crate) exited_nodes: Mutex<Vec<usize>>,
     /// Nodes that have given up joining, and wait for their restart.
     pub(crate) unjoined_nodes: Mutex<Vec<usize>>,
+    /// The newest state of the volume that is backed up, and the index at which it was seen.
+    pub(crate) sighting: Mutex<Option<(LogIndex, Sighting)>>,
     /// The condition that the world waits for. The error of a timeout includes this text.
     pub(crate) waiting_for: Mutex<String>,
     /// The users and clients that have not ended, by the names of their functions.
@@ -46,6 +50,7 @@ impl Records {
             writes_ended: CancellationToken::new(),
             disrupted_servers: Mutex::default(),
             unavailable_shards: Mutex::new((0..scenario.shards).collect()),
+            sighting: Mutex::default(),
             waiting_for: Mutex::new("requests are in flight".into()),
             programs: Mutex::default(),
             exited_nodes: Mutex::default(),

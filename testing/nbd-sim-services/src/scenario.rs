@@ -48,6 +48,8 @@ pub(crate) enum Profile {
     /// Overlapping faults, and a user takes snapshots of several volumes at one instant. Without
     /// `--fault`, one world in three also has all that `growth` has.
     Groups,
+    /// Overlapping faults, and control APIs beside the load balancers run backups and restores.
+    Jobs,
 }
 
 /// The cluster, its load and its faults. Machines are numbered from 1: nodes, load balancers, the
@@ -175,6 +177,12 @@ impl Scenario {
             (scenario.shards, scenario.duration) = (shards.max(2), 12 * SECOND);
             // Further faults are aimed at the cuts.
             (scenario.fault_interval, scenario.bursts) = (3 * SECOND, false);
+        }
+        if profile == Profile::Jobs {
+            // The lease of a dead runner lasts 10 s. Further faults are aimed at the runners.
+            (scenario.duration, scenario.fault_interval) = (45 * SECOND, 8 * SECOND);
+            (scenario.balancers, scenario.clients) = (2, 1);
+            (scenario.bursts, scenario.snapshots, scenario.large_requests) = (false, false, false);
         }
         if profile == Incident {
             scenario.fit_to_incident(rng);

@@ -26,7 +26,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::client::VOLUME_SECTORS;
-use crate::damaged_log;
+use crate::{damaged_log, jobs};
+
 use crate::faults::Fault;
 use crate::growth::{Presence, Room};
 use crate::network::{GRPC, GRPC_MOVED, HTTP, NBD, endpoint};
@@ -63,7 +64,7 @@ pub(crate) struct Services {
     has_history: bool,
     /// How long a replaced load balancer keeps its clients, in nanoseconds.
     drain_deadline: u64,
-    /// Holds the Unix sockets for takeovers, and the saved maps.
+    /// Holds the Unix sockets for takeovers, the saved maps, and a repository.
     sockets: Arc<TempDir>,
     metrics: PrometheusHandle,
 }
@@ -326,12 +327,40 @@ impl Services {
         let http = format!("--http={}", endpoint(machine, HTTP));
         let mut args = nbd_control::Args::try_parse_from(["nbd-control", &http])?;
         args.state_dir = self.state_dir(machine);
-        let mut config = nbd_control::Config::new(self.cluster, args)?;
+        let config = nbd_control::Config::new(self.cluster.clone(), args)?;
+        self.run_control(config, stop).await
+    }
+
+    /// Runs a control API that has the sealing key, and thus takes on jobs and restores.
+    pub(crate) async fn runner(
+        self,
+        machine: usize,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
+        let http = format!("--http={}", endpoint(machine, jobs::RUNNER_PORT));
+        let mut args = nbd_control::Args::try_parse_from(["nbd-control", &http])?;
+        args.state_dir = Some(self.directory().join(format!("runner-{machine}")));
+        args.sealing_key = Some(self.directory().join("sealing.key"));
+        let mut config = nbd_control::Config::new(self.cluster.clone(), args)?;
+        config.instance = rand::random();
+        self.run_control(config, stop).await
+    }
+
+    async fn run_control(
+        self,
+        mut config: nbd_control::Config,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
         config.records_events = self.has_history;
         let control = ControlApi::start(config, self.metrics).await?;
         stop.cancelled().await;
         control.stop().await;
         Ok(())
+    }
+
+    /// A directory that all machines share.
+    pub(crate) fn directory(&self) -> &Path {
+        self.sockets.path()
     }
 }
 

@@ -33,7 +33,7 @@ use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
 use crate::{
-    bursts, convergence, groups, host, migrations, naming, operator, releases, residents,
+    bursts, convergence, groups, host, jobs, migrations, naming, operator, releases, residents,
     single_writer, snapshots, volumes, watchdog,
 };
 
@@ -134,9 +134,14 @@ impl World {
         }
         info!(?scenario, "world created");
         let mut rng = streams.of(Purpose::Nodes);
+        let mut runner_clock = None;
         let machines = (1..=scenario.client_machine()).map(|number| {
             let drift = rng.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
-            let clock = NodeClock::new(rng.random_range(1..1_000) * SECOND, drift);
+            let mut clock = NodeClock::new(rng.random_range(1..1_000) * SECOND, drift);
+            if scenario.profile == Profile::Jobs && scenario.balancer_machines().contains(&number) {
+                // A runner whose clock is behind would make a backup that the user does not expect.
+                clock = *runner_clock.get_or_insert(clock);
+            }
             Machine::new(number, clock, scenario.resolver)
         });
         let now = SimTime(SECOND);
@@ -189,6 +194,12 @@ impl World {
         self.machines[machine - 1].kill();
         self.network.set_state(machine, true, true);
         self.stops[machine - 1] = CancellationToken::new();
+        if self.scenario.profile == Profile::Jobs
+            && self.scenario.balancer_machines().contains(&machine)
+        {
+            let runner = self.services.clone().runner(machine, self.stops[machine - 1].clone());
+            self.spawn(machine, Box::pin(runner))?;
+        }
         self.start_service(machine)
     }
 
@@ -294,6 +305,10 @@ impl World {
             self.begin_groups()?;
             programs.push(self.program(groups::run));
         }
+        if self.scenario.profile == Profile::Jobs {
+            self.begin_jobs()?;
+            programs.push(self.program(jobs::run));
+        }
         if !self.scenario.is_quiet() {
             programs.push(self.program(volumes::run));
         }
@@ -349,6 +364,7 @@ impl World {
         let end = self.now.plus(self.scenario.duration);
         let mut next_fault = self.now.plus(if is_outage { 2_900 * MILLISECOND } else { SECOND });
         let mut pending = groups::Pending::new();
+        let mut sighting = None;
         while self.now < end {
             if self.now >= next_fault && !self.disks_forget {
                 let mean = self.scenario.fault_interval;
@@ -365,6 +381,9 @@ impl World {
             }
             if self.scenario.groups {
                 self.disturb_cuts(&mut pending)?;
+            }
+            if self.scenario.profile == Profile::Jobs {
+                self.disturb_runners(&mut sighting)?;
             }
             let needs_copies = self.disks_forget
                 || self.scenario.faults == [Fault::OldDisk] && self.fault_count == 0;

@@ -24,6 +24,7 @@ use tracing::info;
 use super::{BALLAST_MIB, REPLACE_AFTER, Site};
 use crate::incidents::FILLED;
 use crate::records::Records;
+use crate::scenario::Profile;
 use crate::world::STEP;
 
 /// Interval at which a node lists its replicas.
@@ -102,8 +103,9 @@ impl Presence<'_> {
     /// Begins when the node's start has sent the view.
     pub(crate) async fn show(&self, view: oneshot::Receiver<ReplicaView>) -> Infallible {
         let view = view.await;
+        let scenario = &self.records.scenario;
         while let Ok(view) = &view
-            && (self.records.scenario.grows() || self.records.scenario.groups)
+            && (scenario.grows() || scenario.groups || scenario.profile == Profile::Jobs)
         {
             self.records.census.lock().set_readers(self.node, Some(view.readers()));
             self.records.census.lock().leaders.insert(self.node, view.led_shards());

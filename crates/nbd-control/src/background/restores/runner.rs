@@ -17,6 +17,7 @@ use nbd_backup::Repository;
 use nbd_copy::restore::{Journal, Milestone, Target, run_one};
 use nbd_copy::{Failure, FailureCause, FailureKind, ManagedCluster};
 use nbd_model::EventKind;
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1::Event;
 use tokio::time::{sleep, timeout};
 
@@ -198,6 +199,9 @@ fn journal(api: Arc<Background>, cluster: Arc<ManagedCluster>, restore: &Restore
         let (id, volume) = (id.clone(), volume.clone());
         Box::pin(async move {
             use FailureKind::{Conflict, Unavailable};
+            if is_planted(Fault::RestoreRepeated) {
+                return Ok(());
+            }
             let snapshot = if matches!(milestone, Milestone::Begun { .. }) {
                 let fill = cluster.ask(requests::volume(&volume)).await?.fill;
                 let fill = fill.ok_or_else(|| Failure::new(Conflict, REOPENED))?;

@@ -82,6 +82,7 @@ cases! {
     removed_replica_strands_clients: ("outage", "removed-node"), 1, "the work did not end";
     repair_storm: ("incident", "bad-orders"), 1, "replaces the live node";
     replaced_node_counted: ("life", "two-deaths"), 1, "must heal";
+    restore_repeated: ("jobs", "kill"), 1, "has replaced later writes";
     resync_frees_last: ("incident", "reused-space"), 1, "must catch up";
     resync_past_split: ("incident", "missed-split"), 1, "may pass the split";
     resync_serves: ("incident", "reads-in-resync"), 1, "during its resync";
@@ -159,6 +160,7 @@ fn every_planted_fault_has_a_case() {
             .chain(Fault::OF_SPLITS)
             .chain(Fault::OF_HEALING)
             .chain(Fault::OF_LOCAL_READS)
+            .chain(Fault::OF_JOBS)
             .chain(Fault::OF_WAITING_CONNECTIONS)
             .map(|(name, _)| *name),
     );
