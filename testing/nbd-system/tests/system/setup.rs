@@ -3,6 +3,7 @@
 mod access;
 mod bad_input;
 mod console;
+mod earlier_words;
 mod enrolment;
 mod killed;
 mod losses;
