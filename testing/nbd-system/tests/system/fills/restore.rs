@@ -276,10 +276,10 @@ mod long {
         let site = start(LARGE);
         let (_, backup) = site.back_up();
         site.api.delete_volume("db");
-        site.interrupt("restore r");
+        // The limit needs a volume. All data must remain, or the run could end without an update.
+        site.pause_after_fill(site.command("restore r")).kill();
         site.api.limit("db", 0, 8 << 20);
-        // The first update hands the progress of the earlier run on.
-        let restore = site.gate.pause(&mut site.command("restore r --retry-for=2s"), "PATCH", 1);
+        let restore = site.gate.pause(&mut site.command("restore r --retry-for=2s"), "PATCH", 0);
         site.api.limit("db", 0, 0);
         let (code, errors) = restore.expect("new progress").lose();
         assert!(code == 0 && errors.contains("cannot record the restore's progress"), "{errors}");
