@@ -214,6 +214,8 @@ pub struct VolumePage {
     pub activity: Option<ClusterActivity>,
     /// The last hour, for the small charts.
     pub history: Option<History>,
+    /// The page no longer reads it, because the shard has its number of copies.
+    pub plan: Option<Plan>,
     /// Newest first.
     pub events: Vec<Event>,
     /// Where clients attach: each `HOST:PORT`, separated by commas. `nbds://` in front means TLS.

@@ -143,6 +143,7 @@ pub(crate) fn volume_page(text: &str) -> VolumePage {
         nbd: String::new(),
         activity: None,
         history: None,
+        plan: None,
     }
 }
 

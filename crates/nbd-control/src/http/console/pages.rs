@@ -151,6 +151,7 @@ pub(super) async fn volume(
         shows_all_snapshots: given.one("snapshots") == Some("all"),
         activity: activity.ok(),
         history,
+        plan: None,
     }))
 }
 
