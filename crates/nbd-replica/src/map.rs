@@ -40,5 +40,5 @@ pub(crate) fn no_map() -> Status {
          upgrade`, or give a new cluster a few seconds",
         FormatLevel::GROWTH
     );
-    conflicting(Conflict::UpgradeRequired, text)
+    conflicting(Conflict::EarlierRelease, text)
 }

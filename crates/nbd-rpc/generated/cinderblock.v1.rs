@@ -4894,7 +4894,7 @@ pub enum Conflict {
     Barred = 40,
     /// The map does not take the node: because of its name, its address, or the number of nodes.
     NotAdmitted = 41,
-    /// A process runs an earlier release, or has data that such a release may need.
+    /// A process runs an earlier release, or the cluster still has the data or the level of one.
     EarlierRelease = 42,
 }
 impl Conflict {

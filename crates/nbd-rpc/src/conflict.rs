@@ -16,7 +16,7 @@ const EARLIER_WORDS: [(&str, Conflict); 9] = [
     (" supports only format levels up to ", Conflict::EarlierRelease),
     (" has data that an earlier release may need", Conflict::EarlierRelease),
     (": install a newer release on ", Conflict::EarlierRelease),
-    ("the cluster has no map yet, ", Conflict::UpgradeRequired),
+    ("the cluster has no map yet, ", Conflict::EarlierRelease),
 ];
 
 /// Builds the status of a conflicting call from `detail` and a human-readable `text`.

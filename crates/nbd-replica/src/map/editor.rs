@@ -150,7 +150,8 @@ impl MapEditor {
             return Ok(());
         }
         let text = format!("{what} format level {level}: run `nbdctl cluster upgrade`");
-        Err(nbd_rpc::conflicting(v1::Conflict::UpgradeRequired, text))
+        // Programs rely on the problem type `conflict`, which `UpgradeRequired` would change.
+        Err(nbd_rpc::conflicting(v1::Conflict::EarlierRelease, text))
     }
 
     /// Whether the local replica of shard 0 gets each new map.

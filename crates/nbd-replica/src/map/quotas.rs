@@ -13,7 +13,9 @@ impl MapEditor {
     pub(super) async fn set_quota(&self, request: v1::SetQuotaRequest) -> Result<u64, Status> {
         let project = request.project.parse::<Project>();
         project.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        self.require_level(FormatLevel::HEALING, "quotas need")?;
+        // Unlike the other settings, quotas have always had the problem type `upgrade-required`.
+        self.require_level(FormatLevel::HEALING, "quotas need")
+            .map_err(|it| nbd_rpc::conflicting(v1::Conflict::UpgradeRequired, it.message()))?;
         self.update(|map| apply(map, request)).await
     }
 }

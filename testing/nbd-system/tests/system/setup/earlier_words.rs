@@ -4,7 +4,10 @@
 mod long {
     use std::fs;
 
-    use nbd_api::{CreateVolume, Placement, ProblemReason, UpdateCluster, UpdateVolume};
+    use nbd_api::project::UpdateProject;
+    use nbd_api::{
+        CreateVolume, Placement, ProblemReason, ProblemType, UpdateCluster, UpdateVolume,
+    };
     use nbd_api_client::{Client, Error, Token, Url, requests};
     use nbd_client::{Address, ConnectError, Connection, Options};
     use nbd_model::writer::WriterRefusal;
@@ -55,6 +58,39 @@ mod long {
                     && it.seconds_left.is_some_and(|seconds| (500..=600).contains(&seconds))
             })
         });
+    }
+
+    #[test]
+    fn a_low_format_level_has_the_problem_types_of_the_last_release() {
+        require_tools!["zstd"];
+        let Some(release) = Release::named("a80df317").filter(|_| cfg!(target_arch = "x86_64"))
+        else {
+            return tools::skip(file!(), "needs earlier releases, which run on x86-64");
+        };
+        let root = tempfile::tempdir().unwrap();
+        let replica = root.path().join("nbd-replica");
+        release.unpack_program(&replica);
+        let tokens = root.path().join("tokens");
+        fs::write(&tokens, "admin:ops:root\n").unwrap();
+        let mut cluster = Cluster::builder().name("test").replicas(1).program(&replica).start();
+        cluster.wait_for_map();
+        let node = cluster.at_mut(0);
+        node.terminate();
+        node.set_program(binary("nbd-replica"));
+        node.start();
+        let control = cluster.control_with(&[&format!("--token-file={}", tokens.display())]);
+        let admin = client(&control, "root");
+        wait_until("the level of that release", || {
+            admin.ask(&requests::format_levels()).is_ok_and(|it| it.level == 6)
+        });
+
+        let replicas = UpdateCluster { replicas: Some(3), ..UpdateCluster::default() };
+        let refused = admin.send(&requests::update_cluster(&replicas)).err().unwrap();
+        assert!(refused.to_string().contains("needs format level 7"), "{refused}");
+        assert_eq!(refused.problem_type(), Some(ProblemType::Conflict));
+        let quota = UpdateProject { max_volumes: Some(Some(1)), ..UpdateProject::default() };
+        let refused = admin.send(&requests::update_project("shop", &quota)).err().unwrap();
+        assert_eq!(refused.problem_type(), Some(ProblemType::UpgradeRequired), "{refused}");
     }
 
     fn client(control: &ServerProcess, token: &str) -> Client {
