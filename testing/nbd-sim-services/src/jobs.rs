@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use nbd_api::job::Job;
+use nbd_api::repository::Backup;
 use nbd_api::{Operation, OperationState, Page, Session, Volume};
 use nbd_backup::store::Location;
 use nbd_backup::{Key, Repository};
@@ -129,10 +130,10 @@ pub(crate) async fn run(records: Arc<Records>, rng: StdRng) -> anyhow::Result<()
     let mut user = User { records, api, rng, content: vec![0; SIZE] };
     loop {
         user.write().await?;
-        user.back_up().await?;
+        let backup = user.back_up().await?;
         let saved = user.content.clone();
         user.write().await?;
-        user.restore(&saved).await?;
+        user.restore(&backup, &saved).await?;
         if user.records.work_ended.is_cancelled() {
             return Ok(());
         }
@@ -149,23 +150,40 @@ struct User {
 
 impl User {
     /// Repeats the run until it has saved the volume. A run skips a volume that is closed.
-    async fn back_up(&mut self) -> anyhow::Result<()> {
+    ///
+    /// Returns the ID of the backup. A runner whose clock is behind may soon make a newer one.
+    async fn back_up(&mut self) -> anyhow::Result<String> {
         loop {
             let run = self.api.call("POST", "/jobs/daily/run", Value::Null).await?;
             let run = serde_json::from_value(run.body).context("ask for a run")?;
             let is_done = self.end_of(&run).await? == OperationState::Done;
             let jobs: Page<Job> = serde_json::from_value(self.api.get("/jobs").await?)?;
             if is_done && jobs.items[0].last_run.as_ref().is_some_and(|run| run.succeeded == 1) {
-                return Ok(());
+                return self.newest_backup().await;
             }
             self.attach().await?;
         }
     }
 
-    /// Repeats the restore until the volume has had the content `saved`, and has kept later writes.
-    async fn restore(&mut self, saved: &[u8]) -> anyhow::Result<()> {
+    /// Only a runner can read the repository.
+    async fn newest_backup(&mut self) -> anyhow::Result<String> {
+        let path = format!("/repositories/main/backups?volume={VOLUME}&limit=1");
         loop {
-            let request = json!({"volume": VOLUME, "overwrite": true});
+            let runner = self.rng.random_range(self.records.scenario.balancer_machines());
+            let api = Api::at(endpoint(runner, RUNNER_PORT));
+            if let Ok(Ok(page)) = timeout(TIMEOUT, api.get(&path)).await {
+                let page: Page<Backup> = serde_json::from_value(page)?;
+                return Ok(page.items.first().context("a run has left no backup")?.id.clone());
+            }
+            self.waits_for("no runner lists the backups".to_owned());
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Repeats the restore until the volume has had the content `saved`, and has kept later writes.
+    async fn restore(&mut self, backup: &str, saved: &[u8]) -> anyhow::Result<()> {
+        loop {
+            let request = json!({"volume": VOLUME, "backup": backup, "overwrite": true});
             let reply = self.api.call("POST", "/repositories/main/restores", request).await?;
             if reply.status == 409 {
                 self.waits_for(format!("the restore is refused: {reply:?}"));

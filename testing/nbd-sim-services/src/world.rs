@@ -134,14 +134,9 @@ impl World {
         }
         info!(?scenario, "world created");
         let mut rng = streams.of(Purpose::Nodes);
-        let mut runner_clock = None;
         let machines = (1..=scenario.client_machine()).map(|number| {
             let drift = rng.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
-            let mut clock = NodeClock::new(rng.random_range(1..1_000) * SECOND, drift);
-            if scenario.profile == Profile::Jobs && scenario.balancer_machines().contains(&number) {
-                // A runner whose clock is behind would make a backup that the user does not expect.
-                clock = *runner_clock.get_or_insert(clock);
-            }
+            let clock = NodeClock::new(rng.random_range(1..1_000) * SECOND, drift);
             Machine::new(number, clock, scenario.resolver)
         });
         let now = SimTime(SECOND);
