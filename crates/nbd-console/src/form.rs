@@ -1,12 +1,11 @@
 //! The form of an action.
 
 use askama::Template;
-use nbd_api::command::Command;
 use nbd_api::enrolment::InvitationKind;
 use nbd_api::{Problem, ProblemType, Snapshot, VolumeDetails};
 
+use crate::action::field::{Control, Field};
 use crate::format::{Number as _, Text as _};
-use crate::upkeep::fields::Control;
 use crate::{Action, Bulk, Frame, Upkeep, UpkeepValues};
 
 /// What a user has entered. Each action uses some of the fields.
@@ -95,6 +94,35 @@ impl FormValues {
         }
     }
 
+    /// The value that [`Self::parse`] has taken from this field.
+    fn get(&self, field: &str) -> &str {
+        let checked = |is_set| if is_set { "true" } else { "" };
+        match field {
+            "name" => &self.name,
+            "size" => &self.size,
+            "iops_limit" => &self.iops_limit,
+            "bandwidth_limit" => &self.bandwidth_limit,
+            "description" => &self.description,
+            "labels" => &self.labels,
+            "old_labels" => &self.old_labels,
+            "snapshot_schedule" => &self.schedule,
+            "keep_deleted_seconds" => &self.keep_deleted,
+            "zone" => &self.zone,
+            "placement" => &self.placement,
+            "replace_after_seconds" => &self.replace_after,
+            "project" => &self.project,
+            "role" => &self.role,
+            "seconds" => &self.valid_for,
+            "uses" => &self.uses,
+            "replace" => checked(self.replace),
+            "force" => checked(self.force),
+            "with_snapshots" => checked(self.with_snapshots),
+            "together" => checked(self.together),
+            "key" => &self.key,
+            _ => self.upkeep.get(field),
+        }
+    }
+
     /// The lines of `labels` that are not empty.
     pub fn label_lines(&self) -> impl Iterator<Item = &str> {
         lines(&self.labels)
@@ -143,106 +171,21 @@ pub struct FormPage {
 }
 
 impl FormPage {
-    /// The text of the button.
-    const fn verb(&self) -> &'static str {
-        match &self.action {
-            Action::CreateVolume => "Create volume",
-            Action::GrowVolume { .. } => "Grow volume",
-            Action::LimitVolume { .. } => "Set limits",
-            Action::DeleteVolume { .. } => "Delete volume",
-            Action::TakeSnapshot { .. } => "Take snapshot",
-            Action::DeleteSnapshot { .. } => "Delete snapshot",
-            Action::CloneVolume { .. } => "Clone",
-            Action::RollBack { .. } => "Roll back",
-            Action::FlattenVolume { .. } => "Flatten volume",
-            Action::EditVolume { .. } => "Edit volume",
-            Action::RenameVolume { .. } => "Rename volume",
-            Action::UndeleteVolume { .. } => "Undelete volume",
-            Action::PurgeVolume { .. } => "Purge volume",
-            Action::KeepDeleted => "Keep deleted volumes",
-            Action::Bulk { change: Bulk::Snapshot, .. } => "Take snapshots",
-            Action::Bulk { change: Bulk::Label, .. } => "Set labels",
-            Action::Bulk { change: Bulk::Delete, .. } => "Delete",
-            Action::MoveLeader { .. } => "Move leader",
-            Action::EndSession { .. } => "End session",
-            Action::ReplaceReplica { .. } => "Replace replica",
-            Action::SplitShard { .. } => "Split shard",
-            Action::DrainNode { .. } => "Drain node",
-            Action::UncordonNode { .. } => "Uncordon node",
-            Action::SetZone { .. } => "Set zone",
-            Action::RemoveNode { .. } => "Remove node",
-            Action::SetPlacement => "Change placement",
-            Action::CancelOperation { .. } => "Cancel operation",
-            Action::Invite { .. } => "Create invitation",
-            Action::RemoveInvitation { .. } => "Remove invitation",
-            Action::CreateToken => "Create token",
-            Action::RemoveToken { .. } => "Remove token",
-            Action::Revoke { .. } => "Revoke",
-            Action::Upkeep(change) => change.verb(),
+    fn help(&self, field: &Field) -> String {
+        match field.control {
+            Control::NewSize => {
+                format!("{} The default is {}.", field.help, self.default_size.bytes())
+            }
+            _ => field.help.to_owned(),
         }
     }
 
-    fn title(&self) -> String {
-        let object = match &self.action {
-            Action::CreateVolume => return "Create a volume".to_owned(),
-            Action::Invite { kind: InvitationKind::Machine } => return "Add a machine".to_owned(),
-            Action::Invite { kind: InvitationKind::Client } => return "Invite a client".to_owned(),
-            Action::Invite { kind: InvitationKind::Admin } => return "Invite an admin".to_owned(),
-            Action::CreateToken => return "Create a token".to_owned(),
-            Action::Upkeep(change) => return change.title(),
-            Action::GrowVolume { name }
-            | Action::DeleteVolume { name, .. }
-            | Action::CloneVolume { source: name }
-            | Action::FlattenVolume { name }
-            | Action::EditVolume { name }
-            | Action::RenameVolume { name }
-            | Action::RemoveToken { name }
-            | Action::Revoke { name }
-            | Action::UndeleteVolume { name, .. }
-            | Action::PurgeVolume { name, .. } => name.short(),
-            Action::RollBack { volume, snapshot } => {
-                format!("to {}", format!("{volume}@{snapshot}").short())
-            }
-            Action::Bulk { change: Bulk::Delete, volumes } => volumes.len().counted("volume"),
-            Action::Bulk { volumes, .. } => format!("of {}", volumes.len().counted("volume")),
-            Action::MoveLeader { shard } => format!("of shard {}", shard.short()),
-            Action::TakeSnapshot { volume } | Action::LimitVolume { name: volume } => {
-                format!("of {}", volume.short())
-            }
-            Action::DeleteSnapshot { volume, name, .. } => format!("{volume}@{name}").short(),
-            Action::EndSession { id, .. }
-            | Action::CancelOperation { id }
-            | Action::RemoveInvitation { id } => id.short(),
-            Action::DrainNode { node }
-            | Action::UncordonNode { node }
-            | Action::RemoveNode { node } => node.short(),
-            Action::SplitShard { shard } => shard.short(),
-            Action::SetZone { node } => format!("of {}", node.short()),
-            Action::SetPlacement | Action::KeepDeleted => return self.verb().to_owned(),
-            Action::ReplaceReplica { shard, replica } => {
-                format!("{replica} of shard {shard}").short()
-            }
-        };
-        format!("{} {object}", self.verb())
-    }
-
-    const fn is_destructive(&self) -> bool {
-        matches!(
-            self.action,
-            Action::DeleteVolume { .. }
-                | Action::DeleteSnapshot { .. }
-                | Action::EndSession { .. }
-                | Action::RemoveNode { .. }
-                | Action::RemoveToken { .. }
-                | Action::Revoke { .. }
-                | Action::PurgeVolume { .. }
-                | Action::Bulk { change: Bulk::Delete, .. }
-                | Action::Upkeep(
-                    Upkeep::RemoveJob { .. }
-                        | Upkeep::RemoveRepository { .. }
-                        | Upkeep::RemoveReceiver { .. }
-                )
-        )
+    /// The text that replaces a choice of nodes if there are none.
+    const fn without_nodes(&self, field: &Field) -> Option<&'static str> {
+        match field.control {
+            Control::Node(text) if self.nodes.is_empty() => Some(text),
+            _ => None,
+        }
     }
 
     /// A single writer can hold a volume without a session. An older leader only refuses.
@@ -266,11 +209,6 @@ impl FormPage {
         self.snapshot.as_ref().map_or(0, |snapshot| snapshot.clone_count)
     }
 
-    fn command(&self) -> String {
-        let line = |command: Command| command.line(self.frame.server.as_deref());
-        Vec::from_iter(self.action.commands(&self.values).into_iter().map(line)).join("\n")
-    }
-
     /// The errors of one field, as sentences.
     fn error(&self, field: &str) -> Option<String> {
         let problem = self.problem.as_ref().filter(|it| it.kind == ProblemType::Invalid)?;
@@ -282,30 +220,8 @@ impl FormPage {
     /// Why the change failed, and what to do.
     fn failure(&self) -> Option<String> {
         let problem = self.problem.as_ref()?;
-        let fields = [
-            "name",
-            "size",
-            "description",
-            "labels",
-            "node",
-            "iops_limit",
-            "bandwidth_limit",
-            "zone",
-            "replace_after_seconds",
-            "keep_deleted_seconds",
-            "snapshot_schedule",
-            "project",
-            "role",
-            "seconds",
-            "uses",
-        ];
-        let is_marked = match &self.action {
-            Action::Upkeep(change) => {
-                change.fields().iter().any(|it| self.error(it.name).is_some())
-            }
-            _ => fields.iter().any(|field| self.error(field).is_some()),
-        };
-        if is_marked {
+        let mut labelled = self.action.describe().fields.iter().filter(|it| !it.help.is_empty());
+        if labelled.any(|field| self.error(field.name).is_some()) {
             return Some("Nothing was changed. Correct the marked fields.".to_owned());
         }
         let remedy = match problem.kind {

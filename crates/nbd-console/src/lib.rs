@@ -35,17 +35,16 @@ mod frame;
 mod incident;
 mod manual;
 mod repair;
-mod upkeep;
 mod verdict;
 
 use std::time::Duration;
 
+pub use action::upkeep::Upkeep;
+pub use action::upkeep::fields::UpkeepValues;
 pub use action::{Action, Bulk};
 pub use form::{FormPage, FormValues};
 pub use frame::Frame;
 pub use manual::ManualPage;
-pub use upkeep::Upkeep;
-pub use upkeep::fields::UpkeepValues;
 
 /// The number of rows on a page of a list. A page of volumes then has about 25 KB.
 pub const PAGE_ROWS: usize = 50;

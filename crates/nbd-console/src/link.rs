@@ -63,7 +63,7 @@ pub const LOGOUT: &str = "/console/logout";
 #[must_use]
 pub fn is_for_projects(path: &str) -> bool {
     path.trim_end_matches('/') == START
-        || [BACKUPS, VOLUME_BACKUPS, crate::upkeep::RESTORE, PROJECTS].contains(&path)
+        || [BACKUPS, VOLUME_BACKUPS, crate::action::upkeep::RESTORE, PROJECTS].contains(&path)
         || [VOLUMES, CLIENTS, EVENTS, OPERATIONS].iter().any(|section| is_within(path, section))
 }
 

@@ -9,8 +9,9 @@ use nbd_api::receiver::Receivers;
 use nbd_api::repository::{Backup, Repository};
 use nbd_api::{CopyKind, Operation, OperationKind, OperationState, Page, Timestamp, Volume};
 
+use crate::action::upkeep;
 use crate::format::{HasStatus as _, Number as _, Text as _, Time as _, Words as _};
-use crate::{Frame, action, link, upkeep};
+use crate::{Frame, action, link};
 
 /// The jobs, the repositories, and one page of volumes with their last backups.
 #[derive(Debug, Template)]
@@ -103,7 +104,7 @@ impl VolumeBackupsPage {
     }
 
     fn restore_link(&self, repository: &str, id: &str) -> String {
-        let form = upkeep::restore_link(repository, &self.name, id);
+        let form = upkeep::restore(repository, &self.name, id).link;
         link::with(&form, &[("new_name", &format!("{}-restored", self.name))])
     }
 }

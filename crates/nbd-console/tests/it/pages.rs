@@ -411,6 +411,31 @@ fn each_form_shows_its_command() {
 }
 
 #[test]
+fn a_form_shows_each_value_that_was_entered() {
+    for path in Action::PATHS {
+        let page = FormPage { volume: None, snapshot: None, ..form(path, "true") };
+        let html = page.to_string();
+        let (_, fields) = html.split_once("id=\"action\"").unwrap();
+        let (fields, _) = fields.split_once("</form>").unwrap();
+        for input in fields.split("<input").skip(1).map(|it| it.split('>').next().unwrap()) {
+            let is_unchecked = input.contains("checkbox") && !input.contains("checked");
+            assert!(input.contains("value=\"true\"") && !is_unchecked, "{path}: {input}");
+        }
+    }
+}
+
+#[test]
+fn an_error_in_a_field_that_the_form_lacks_is_spelled_out() {
+    let problem = json!({"type": "/problems/invalid", "title": "", "status": 422,
+        "detail": "the name is too long", "errors": [{"field": "/name", "detail": "too long"}]});
+    let failure = |path| {
+        let page = FormPage { problem: from_value(problem.clone()).unwrap(), ..form(path, "x") };
+        page.to_string().contains("Correct the marked fields")
+    };
+    assert!(failure("/console/volumes/create") && !failure("/console/volumes/grow"));
+}
+
+#[test]
 fn each_action_leads_to_a_notice() {
     for path in Action::PATHS {
         let FormPage { action, values, .. } = form(path, "x");

@@ -1,40 +1,12 @@
 //! The fields of the forms for backups, notifications and quotas.
 //!
-//! **Invariant:** [`UpkeepValues`] never holds a [`Control::Secret`]. Pages, commands and the audit
+//! **Invariant:** [`UpkeepValues`] never holds a [`Secret`]. Pages, commands and the audit
 //! line know only these values, so they cannot show a secret.
 
 use std::collections::BTreeMap;
 
-use self::Control::{Check, Choice, Lines, Optional, Required, Secret};
-
-/// How a user enters a value.
-#[derive(Debug)]
-pub(crate) enum Control {
-    Required,
-    Optional,
-    Lines,
-    Secret,
-    Check,
-    Choice(&'static [&'static str]),
-}
-
-/// A field. With its name in the control API, it also shows the API's errors.
-#[derive(Debug)]
-pub(crate) struct Field {
-    pub(crate) name: &'static str,
-    pub(crate) control: Control,
-    pub(crate) label: &'static str,
-    pub(crate) help: &'static str,
-}
-
-const fn field(
-    name: &'static str,
-    control: Control,
-    label: &'static str,
-    help: &'static str,
-) -> Field {
-    Field { name, control, label, help }
-}
+use crate::action::field::Control::{Check, Choice, Optional, Required, Secret};
+use crate::action::field::{Field, LABELS, field};
 
 const NAME: Field = field("name", Required, "Name", "Letters, digits and . _ -.");
 
@@ -54,7 +26,7 @@ pub(super) const JOB: &[Field] = &[
         "Keep backups of deleted volumes for (optional)",
         "Such as 720h. Empty means forever.",
     ),
-    field("labels", Lines, "Labels (optional)", "One key=value on each line."),
+    LABELS,
     field("together", Check, "Back up all volumes as of one instant", ""),
     field("limit_rate", Optional, "Bytes a second (optional)", "A limit, such as 50MiB."),
     field("replace", Check, "Replace a job of this name", ""),
@@ -82,7 +54,7 @@ pub(super) const RECEIVER: &[Field] = &[
     field("url", Secret, "URL", "Begins with https://, http://, smtp:// or smtps://."),
     field(
         "format",
-        Choice(&["json", "slack", "ntfy"]),
+        Choice(&[("", "Default"), ("json", "json"), ("slack", "slack"), ("ntfy", "ntfy")]),
         "Format",
         "The default is mail for SMTP, and otherwise json.",
     ),
@@ -129,16 +101,13 @@ impl UpkeepValues {
 
     /// The fields of one form that are not empty.
     pub fn of(&self, change: &super::Upkeep) -> Vec<(&'static str, &str)> {
-        let values = change.fields().iter().map(|field| (field.name, self.get(field.name)));
+        let values =
+            change.describe().fields.iter().map(|field| (field.name, self.get(field.name)));
         values.filter(|(_, text)| !text.is_empty()).collect()
     }
 
     /// The addresses in the field `to`.
     pub fn recipients(&self) -> impl Iterator<Item = &str> {
         self.get("to").split(',').map(str::trim).filter(|address| !address.is_empty())
-    }
-
-    pub(crate) fn has(&self, field: &str, value: &str) -> bool {
-        self.get(field) == value
     }
 }
