@@ -79,8 +79,6 @@ impl ShardStarter {
             };
             info!(shard = %new.shard, reason = "a split has created it", "replica added");
             counter!("replicas_added_total").increment(1);
-            // A voter that stores the split later needs the first entries.
-            self.log.retain(new.shard, new.raft.compacted.0);
             self.start(vec![new], birth);
         }
     }

@@ -82,6 +82,8 @@ impl ShardStarter {
     pub(super) fn start(&self, shards: Vec<RecoveredShard>, birth: Birth) {
         let mut groups = Vec::new();
         for shard in shards {
+            // The group only reports when it needs fewer entries, and the log keeps none by itself.
+            self.log.retain(shard.shard, shard.raft.compacted.0);
             let own = Self { services: self.services.for_replica(), ..self.clone() };
             let (replica, mailbox, resync) = own.register(&shard);
             groups.push(async move {

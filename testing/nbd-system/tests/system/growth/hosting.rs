@@ -10,7 +10,9 @@ use nbd_testkit::{Cluster, ClusterBuilder, NodeProcess, wait_for, wait_until};
 use tonic::Code;
 
 use super::join::{builder, grpc, map_with, pause};
+use crate::replication::catch_up::resynced;
 use crate::replication::members::MembershipClient;
+use crate::replication::{MIB, assert_pattern, fill};
 
 /// A name that belongs to shard 1 of 2.
 fn volume(prefix: &str) -> String {
@@ -67,18 +69,42 @@ fn a_node_hosts_on_request_and_drops_what_no_leader_admits() {
     assert_eq!(cluster.at(0).digests().unwrap().len(), 1);
 }
 
+/// Gives `shard` a voter on node `to`, through node `from`.
+fn add_voter(cluster: &Cluster, shard: u32, from: usize, to: usize) -> u64 {
+    let members = MembershipClient::at(cluster.at(from), shard);
+    let id = members.add(cluster.at(to));
+    wait_for("a promotion", || members.votes(id).then_some(id).ok_or_else(|| cluster.at(to).tail()))
+}
+
+#[test]
+fn a_replica_that_a_running_node_has_added_keeps_its_log_for_an_absent_follower() {
+    let mut cluster = builder(&[&["a", "b"]])
+        .argument("--checkpoint-log-bytes=4MiB")
+        .argument("--direct-write-bytes=0")
+        .start();
+    pause(&mut cluster);
+    let (leader, follower) = (cluster.wait_leader(), cluster.followers()[0]);
+    let added = cluster.add_node("c", &[]);
+    add_voter(&cluster, 0, leader, added);
+    let mut client = cluster.at(leader).connect("volume").unwrap();
+    cluster.wait_until_equal();
+
+    cluster.at_mut(follower).kill_9();
+    fill(&mut client, 0, 32 * MIB, 1);
+    let flushed = || cluster.at(added).metric("checkpoint_bytes_total").unwrap_or_default();
+    wait_until("checkpoints of several segments", || flushed() > f64::from(16 << 20));
+    cluster.at_mut(leader).kill_9();
+    cluster.at_mut(follower).start();
+
+    let mut client = cluster.at(added).connect("volume").unwrap();
+    fill(&mut client, 0, MIB, 2);
+    assert_eq!(resynced(cluster.at(follower)), 0.0, "writes had to wait for a resync");
+    assert_pattern(&mut cluster.at(follower).connect("volume").unwrap(), MIB, 31 * MIB, 1);
+}
+
 mod long {
     use super::*;
     use crate::views::{Operator, assert_shows};
-
-    /// Gives shard 1 a voter on node `to`, through node `from`.
-    fn add_voter(cluster: &Cluster, from: usize, to: usize) -> u64 {
-        let members = MembershipClient::at(cluster.at(from), 1);
-        let id = members.add(cluster.at(to));
-        wait_for("a promotion", || {
-            members.votes(id).then_some(id).ok_or_else(|| cluster.at(to).tail())
-        })
-    }
 
     #[test]
     fn clients_stay_attached_while_their_nodes_replica_leaves_and_returns() {
@@ -93,7 +119,7 @@ mod long {
         let load = Load::start(&[cluster.at(b).target(), splicer.target()], options);
 
         for (from, to) in [(b, c), (c, b)] {
-            add_voter(&cluster, from, to);
+            add_voter(&cluster, 1, from, to);
             let (old, new) = (cluster.at(from), cluster.at(to));
             MembershipClient::at(new, 1).remove(old.name());
             wait_deleted(old, "removed");
@@ -210,7 +236,7 @@ mod long {
         cluster.at(d).connect(&volume("v")).unwrap().write(0, &[7; 4096]).unwrap();
         cluster.at_mut(d).kill_9();
         MembershipClient::at(cluster.at(b), 1).remove("d");
-        add_voter(&cluster, b, e);
+        add_voter(&cluster, 1, b, e);
         // No member that the node knew remains.
         for gone in [b, c] {
             MembershipClient::at(cluster.at(e), 1).remove(cluster.at(gone).name());
@@ -229,8 +255,8 @@ mod long {
         cluster.at_mut(d).wait_ready();
 
         // The map and the file `shards` lead a damaged node back into a shard that no file gave it.
-        add_voter(&cluster, e, a);
-        add_voter(&cluster, e, d);
+        add_voter(&cluster, 1, e, a);
+        add_voter(&cluster, 1, e, d);
         map_with(cluster.at(a), |map| map.shards[&ShardId(1)].len() == 3);
         let members = MembershipClient::at(cluster.at(a), 1);
         let old = members.id_of("e");
