@@ -47,7 +47,7 @@ impl Overview {
         }
         let down = self.down_nodes(shard);
         if !down.is_empty() {
-            let remedy = self.remedy_for_loss(self.repair(shard, members), &down);
+            let remedy = self.remedy_for_loss(shard, members, &down);
             advice.push(format!("start {}, or {remedy}", down.join(", ")));
         }
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
@@ -111,7 +111,10 @@ fn member_problem(member: &Member, has_asked_nodes: bool) -> Option<String> {
         return Some(format!("{who} is resyncing"));
     }
     if member.stalled {
-        return Some(format!("{who} is {lag} entries behind, and takes no entries: see its log"));
+        return Some(format!(
+            "{who} is {lag} entries behind, and takes no entries: see its log, unless it is only \
+             working through large trims"
+        ));
     }
     if *lag > LAG_MAX {
         return Some(format!("{who} is {lag} entries behind"));

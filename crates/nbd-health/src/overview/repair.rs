@@ -19,7 +19,6 @@ impl Overview {
     /// `None` if the shard has lost no replica.
     pub(super) fn repair(&self, shard: ShardId, members: &[Member]) -> Option<RepairState> {
         let down = self.down_nodes(shard);
-        let is_lost = |it: &Member| !it.alive || down.contains(&it.node.as_str());
         let is_repair = |it: &PlannedAction| {
             it.shard == shard.0 && it.running && it.reason == MoveReason::Repair.as_str()
         };
@@ -29,12 +28,12 @@ impl Overview {
         // The leader may well hear from a node that this control API cannot reach.
         let copies = self.shard_copies(shard, members);
         let is_complete = copies.working >= copies.wanted && voters(members).all(|it| it.alive);
-        if is_complete || (down.is_empty() && !members.iter().any(is_lost)) {
+        if is_complete || (down.is_empty() && !members.iter().any(|it| is_lost(it, &down))) {
             return None;
         }
         Some(if self.map.as_ref().is_none_or(|map| map.placement != Placement::Auto) {
             RepairState::NotAutomatic
-        } else if self.is_whole && !self.has_spare_node(members.iter().filter(|it| !is_lost(it))) {
+        } else if self.is_whole && !self.has_spare_node(members, &down) {
             RepairState::NeedsMachine
         } else {
             RepairState::Waiting
@@ -48,11 +47,24 @@ impl Overview {
     }
 
     /// What helps if the nodes that are `down` do not return.
-    pub(super) fn remedy_for_loss(&self, repair: Option<RepairState>, down: &[&str]) -> String {
+    pub(super) fn remedy_for_loss(
+        &self,
+        shard: ShardId,
+        members: &[Member],
+        down: &[&str],
+    ) -> String {
         let Some(map) = self.map.as_ref().filter(|map| map.placement == Placement::Auto) else {
             return "replace a lost replica with `nbdctl shard replace`".to_owned();
         };
-        if repair == Some(RepairState::NeedsMachine) {
+        if self.repair(shard, members) == Some(RepairState::NeedsMachine) {
+            let is_member =
+                |name: &str| down.contains(&name) || members.iter().any(|it| it.node == name);
+            if let Some(idle) =
+                self.in_free_zones(members, down).into_iter().find(|it| !is_member(it))
+            {
+                let how = if self.answers(idle) { "uncordon" } else { "start" };
+                return format!("{how} {idle}, because a repair needs one more machine");
+            }
             let is_set_up = self.access.as_ref().is_some_and(|it| !it.machines.is_empty());
             let how = if is_set_up { "run `nbdctl invite machine`" } else { "join a further node" };
             return format!("{how}, because a repair needs one more machine");
@@ -68,14 +80,27 @@ impl Overview {
     }
 
     /// The planner looks for a target only after its wait, so the plan cannot tell this earlier.
-    fn has_spare_node<'a>(&self, staying: impl Iterator<Item = &'a Member>) -> bool {
-        let taken = Vec::from_iter(staying.filter_map(|it| Some(&self.map_node(&it.node)?.zone)));
-        self.reports().any(|(name, _)| {
-            let node = self.map_node(name);
-            node.is_some_and(|it| !it.is_leaving && !taken.contains(&&it.zone))
-                && !self.is_cordoned(name)
-        })
+    fn has_spare_node(&self, members: &[Member], down: &[&str]) -> bool {
+        let mut candidates = self.in_free_zones(members, down).into_iter();
+        candidates.any(|name| self.answers(name) && !self.is_cordoned(name))
     }
+
+    /// The nodes that stay in the cluster, and whose zone has no working member.
+    fn in_free_zones(&self, members: &[Member], down: &[&str]) -> Vec<&str> {
+        let staying = members.iter().filter(|it| !is_lost(it, down));
+        let taken = Vec::from_iter(staying.filter_map(|it| Some(&self.map_node(&it.node)?.zone)));
+        let nodes = self.map.iter().flat_map(|map| &map.nodes);
+        let free = nodes.filter(|(_, node)| !node.is_leaving && !taken.contains(&&node.zone));
+        free.map(|(name, _)| name.as_str()).collect()
+    }
+
+    fn answers(&self, node: &str) -> bool {
+        self.nodes.get(node).is_some_and(|view| view.answer.is_ok())
+    }
+}
+
+fn is_lost(member: &Member, down: &[&str]) -> bool {
+    !member.alive || down.contains(&member.node.as_str())
 }
 
 #[cfg(test)]
@@ -88,6 +113,7 @@ mod tests {
     use crate::overview::NodeView;
 
     /// Shard 0 is on the first three nodes, of which `n0` is silent. Each letter is a zone.
+    /// A node with a capital letter is silent too.
     fn health(zones: &str, placement: Placement, leader_hears_n0: bool) -> ShardHealth {
         let mut map = ClusterMap { placement, replicas: 3, ..ClusterMap::default() };
         let mut overview = Overview { is_whole: true, ..Overview::default() };
@@ -96,13 +122,14 @@ mod tests {
             let node = format!("n{id}");
             let [nbd, grpc, http] = [1, 2, 3].map(|port| format!("{node}:{port}"));
             let reply = v1::GetNodeReply { writable_bytes: 1 << 40, ..<_>::default() };
-            let answer = Some(reply).filter(|_| id > 0).ok_or_else(String::new);
+            let answer =
+                Some(reply).filter(|_| id > 0 && zone.is_lowercase()).ok_or_else(String::new);
             let view = NodeView { grpc: grpc.clone(), answer, clock: None };
             overview.nodes.insert(node.clone(), view);
             let entry = MapNode {
                 directory: 1,
                 addresses: ReplicaAddresses { nbd, grpc, http },
-                zone: zone.to_string().parse().unwrap(),
+                zone: zone.to_ascii_lowercase().to_string().parse().unwrap(),
                 is_leaving: false,
                 flags: NodeFlags::default(),
             };
@@ -129,6 +156,8 @@ mod tests {
         for (zones, placement, repair, advice) in [
             ("abc", Placement::Auto, RepairState::NeedsMachine, "needs one more machine"),
             ("abcb", Placement::Auto, RepairState::NeedsMachine, "needs one more machine"),
+            ("abcB", Placement::Auto, RepairState::NeedsMachine, "or join a further node"),
+            ("abcD", Placement::Auto, RepairState::NeedsMachine, "or start n3, because"),
             ("abca", Placement::Auto, RepairState::Waiting, "the planner tries a repair"),
             ("abcd", Placement::Auto, RepairState::Waiting, "the planner tries a repair"),
             ("abcd", Placement::Paused, RepairState::NotAutomatic, "nbdctl shard replace"),
