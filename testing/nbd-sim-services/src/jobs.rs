@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use nbd_api::job::Job;
 use nbd_api::repository::Backup;
-use nbd_api::{Operation, OperationState, Page, Session, Volume};
+use nbd_api::{Operation, OperationState, Page, Session, Snapshot, Volume};
 use nbd_backup::store::Location;
 use nbd_backup::{Key, Repository};
 use nbd_client::{Connection, Error};
@@ -165,17 +165,24 @@ impl User {
         }
     }
 
-    /// Only a runner can read the repository.
+    /// The clocks differ, so only the order of the volume's snapshots shows the newest backup.
     async fn newest_backup(&mut self) -> anyhow::Result<String> {
-        let path = format!("/repositories/main/backups?volume={VOLUME}&limit=1");
         loop {
+            let snapshots = self.api.get(&format!("/volumes/{VOLUME}/snapshots")).await?;
+            let snapshots: Page<Snapshot> = serde_json::from_value(snapshots)?;
+            // Only a runner can read the repository.
             let runner = self.rng.random_range(self.records.scenario.balancer_machines());
-            let api = Api::at(endpoint(runner, RUNNER_PORT));
-            if let Ok(Ok(page)) = timeout(TIMEOUT, api.get(&path)).await {
-                let page: Page<Backup> = serde_json::from_value(page)?;
-                return Ok(page.items.first().context("a run has left no backup")?.id.clone());
+            let path = format!("/repositories/main/backups?volume={VOLUME}");
+            if let Ok(Ok(page)) =
+                timeout(TIMEOUT, Api::at(endpoint(runner, RUNNER_PORT)).get(&path)).await
+            {
+                let backups: Page<Backup> = serde_json::from_value(page)?;
+                let ids = snapshots.items.iter().filter_map(|it| it.name.strip_prefix("backup-"));
+                if let Some(id) = ids.rev().find(|id| backups.items.iter().any(|it| it.id == *id)) {
+                    return Ok(id.to_owned());
+                }
             }
-            self.waits_for("no runner lists the backups".to_owned());
+            self.waits_for("no runner lists the backup of a snapshot".to_owned());
             sleep(POLL_INTERVAL).await;
         }
     }
