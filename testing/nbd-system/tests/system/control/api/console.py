@@ -384,17 +384,19 @@ def tell_of_an_outage() -> None:
     inspect()
     browser.get(f"{SERVER}/console/events?show=all")
     story = "\n".join(reversed(find("#events").text.splitlines()))
-    chapters = [
-        "Created the volume",
-        f"Node {leader} is down",
-        f"instead of {leader}",
-        f"from {leader} to spare .reason: repair",
-        "The new replica on spare has all data",
-        f"A replica on {leader} was removed",
-        "has started",
-        "leads shard 0",
-    ]
-    assert re.search("(?s:.*)".join(chapters), story, re.IGNORECASE), story
+    # A repair removes the dead voter just before it promotes the new one. The leader reports both
+    # in the other order if it notices them together.
+    for step in ["The new replica on spare has all data", f"A replica on {leader} was removed"]:
+        chapters = [
+            "Created the volume",
+            f"Node {leader} is down",
+            f"instead of {leader}",
+            f"from {leader} to spare .reason: repair",
+            step,
+            "has started",
+            "leads shard 0",
+        ]
+        assert re.search("(?s:.*)".join(chapters), story, re.IGNORECASE), story
     inspect()
     follow("History", "History")
     writes = find(".chart path.c2").get_attribute("d") or ""
