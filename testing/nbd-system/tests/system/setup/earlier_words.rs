@@ -68,8 +68,9 @@ mod long {
             return tools::skip(file!(), "needs earlier releases, which run on x86-64");
         };
         let root = tempfile::tempdir().unwrap();
-        let replica = root.path().join("nbd-replica");
+        let [replica, control] = ["nbd-replica", "nbd-control"].map(|it| root.path().join(it));
         release.unpack_program(&replica);
+        release.unpack_program(&control);
         let tokens = root.path().join("tokens");
         fs::write(&tokens, "admin:ops:root\n").unwrap();
         let mut cluster = Cluster::builder().name("test").replicas(1).program(&replica).start();
@@ -78,7 +79,10 @@ mod long {
         node.terminate();
         node.set_program(binary("nbd-replica"));
         node.start();
-        let control = cluster.control_with(&[&format!("--token-file={}", tokens.display())]);
+        let mut control = cluster.control_with(&[&format!("--token-file={}", tokens.display())]);
+        control.terminate();
+        control.set_program(binary("nbd-control"));
+        control.start();
         let admin = client(&control, "root");
         wait_until("the level of that release", || {
             admin.ask(&requests::format_levels()).is_ok_and(|it| it.level == 6)
