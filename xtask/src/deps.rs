@@ -238,8 +238,11 @@ mod tests {
         assert_eq!(dist["package"]["nbd-copy"]["opt-level"], full);
         assert_eq!(dist["package"]["nbdctl"]["strip"].as_str(), Some("symbols"));
         let packages = [release, dist].map(|profile| profile["package"].as_table().unwrap());
-        for (name, settings) in packages.into_iter().flatten() {
-            assert_eq!(settings.get("opt-level").unwrap_or(&full), &full, "{name}");
+        for name in packages.into_iter().flat_map(toml::Table::keys) {
+            let [first, shipped] = packages.map(|it| it.get(name)?.get("opt-level"));
+            let level = shipped.or(first).unwrap_or(&full);
+            let replaces_zero = first == Some(&0.into()) && level == &release["opt-level"];
+            assert!(level == &full || replaces_zero, "{name}");
         }
     }
 
