@@ -29,6 +29,9 @@ pub struct ClusterBuilder {
 
 impl ClusterBuilder {
     pub(super) fn new() -> Self {
+        // A new node fills two log segments with zeroes, which delays the syncs of other tests.
+        // Optimized builds run the benchmarks, which must measure the product's default.
+        let small_segments = ("NBD_LOG_SEGMENT_BYTES".to_owned(), "4MiB".to_owned());
         Self {
             name: "test".to_owned(),
             shards: vec![vec!["nbd-1-1".to_owned()]],
@@ -36,7 +39,7 @@ impl ClusterBuilder {
             auto_create: true,
             default_size: "64MiB".to_owned(),
             arguments: Vec::new(),
-            environment: Vec::new(),
+            environment: Vec::from_iter(cfg!(debug_assertions).then_some(small_segments)),
             directory: None,
             program: None,
             proxied: false,
