@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// Each share should take about 5 minutes on 2 cores, so this number grows with the tier.
-const SHARES: u64 = 12;
+const SHARES: u64 = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Share {
