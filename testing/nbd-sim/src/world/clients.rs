@@ -251,8 +251,11 @@ impl World {
                 (operation, command)
             }
         };
-        // Real ranges here are tiny. With such estimates, followers delay some of them.
-        let is_marked = choice >= 8 && self.profile.last_level() >= FormatLevel::ENDED_BRANCHES;
+        // Real ranges here are tiny. With such estimates, followers delay some of them. The burst
+        // ends with the faults, because real trims can free only what clients have written.
+        let is_marked = choice >= 8
+            && self.phase == Phase::Busy
+            && self.profile.last_level() >= FormatLevel::ENDED_BRANCHES;
         let rows = seq % 3 * UNFLUSHED_ROWS_MAX / 2;
         let command = if is_marked { with_estimated_rows(&command, rows) } else { command };
         let now = link.session.submit(seq, command, operation);

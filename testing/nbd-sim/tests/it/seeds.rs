@@ -156,6 +156,15 @@ fn a_stagnant_resync_ends_once_writes_are_throttled() {
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
+// Bug: the simulated trims claimed to free hundreds of GiB in each second, without end. A follower
+// with a busy disk takes less, so it never caught up.
+#[test]
+fn a_follower_with_a_busy_disk_catches_up_after_a_burst_of_large_trims() {
+    let seed = 12_988_052_835;
+    let outcome = run(seed, Profile::draw(seed), None, false);
+    assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
+}
+
 // Bug: the follower waited for a snapshot as new as that of the lost leader. The new leader could
 // not commit that far without the follower.
 #[test]
