@@ -246,6 +246,20 @@ mod tests {
         }
     }
 
+    #[test]
+    fn no_request_passes_through_an_unoptimized_package_of_the_release_build() {
+        let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
+        let packages = manifest["profile"]["release"]["package"].as_table().unwrap();
+        let unoptimized = packages.iter().filter(|it| it.1.get("opt-level") == Some(&0.into()));
+        let unoptimized = Vec::from_iter(unoptimized.map(|(name, _)| name.as_str()));
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+        let graph = Graph::parse(&super::metadata(root).unwrap()).unwrap();
+        for member in ["nbd-replica", "nbd-lb", "nbd-balance", "nbd-attach", "nbd-copy"] {
+            assert!(graph.members.iter().any(|it| it == member), "{member} is no member");
+            assert_eq!(graph.reach(member, &unoptimized), [], "{member}");
+        }
+    }
+
     /// Builds cargo metadata in which the first `members` packages are workspace members.
     fn metadata(members: usize, packages: &[Package<'_>]) -> Value {
         let id = |name: &str| format!("registry+x#{name}@1.0.0");
