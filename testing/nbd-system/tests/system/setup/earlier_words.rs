@@ -10,7 +10,7 @@ mod long {
     };
     use nbd_api_client::{Client, Error, Token, Url, requests};
     use nbd_client::{Address, ConnectError, Connection, Options};
-    use nbd_model::writer::WriterRefusal;
+    use nbd_model::writer::{NO_FOLLOWERS, TAKEN_OVER, WriterRefusal};
     use nbd_rpc::v1::admin_client::AdminClient;
     use nbd_rpc::v1::map_client::MapClient;
     use nbd_rpc::v1::{self, Conflict};
@@ -31,6 +31,7 @@ mod long {
         let [replica, control] = ["nbd-replica", "nbd-control"].map(|it| root.path().join(it));
         release.unpack_program(&replica);
         release.unpack_program(&control);
+        check_rare_words(&fs::read(&replica).unwrap());
         let tokens = root.path().join("tokens");
         fs::write(&tokens, "admin:ops:root\nadmin/shop:ci:shop\n").unwrap();
         let mut cluster = Cluster::builder().name("test").replicas(3).program(&replica).start();
@@ -107,6 +108,24 @@ mod long {
         let error = result.err().expect("the request is refused");
         assert_eq!(error.problem().unwrap().reason, None, "only the words may have the reason");
         error.problem_reason()
+    }
+
+    /// A cluster gives these refusals only in rare states, so the program's bytes must show them.
+    fn check_rare_words(program: &[u8]) {
+        let program = String::from_utf8_lossy(program);
+        for (words, kind) in [
+            (" was removed from the cluster: ", Conflict::NotAdmitted),
+            (" nodes, which is the limit: ", Conflict::NotAdmitted),
+            (" has data that an earlier release may need", Conflict::EarlierRelease),
+            ("the cluster has no map yet, ", Conflict::EarlierRelease),
+        ] {
+            assert!(program.contains(words.trim()), "{words}");
+            let status = tonic::Status::failed_precondition(words);
+            assert_eq!(nbd_rpc::conflict_kind(&status), Some(kind));
+        }
+        for message in [TAKEN_OVER, NO_FOLLOWERS] {
+            assert!(program.contains(message) && WriterRefusal::of(message).is_some(), "{message}");
+        }
     }
 
     fn check_problems(cluster: &Cluster, admin: &Client, project: &Client) {
