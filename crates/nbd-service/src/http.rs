@@ -6,12 +6,14 @@
 //!
 //! - `transport`: selects plain or TLS by the first byte, and performs the handshake.
 //! - `admission`: applies the TLS policy to each request, and adds the extension [`Encrypted`].
+//! - `places`: limits the connections, and closes silent ones in favour of new ones.
 //! - `log_limit`: bounds the log lines that clients can cause.
 //! - [`client`]: a blocking client for HTTP and HTTPS.
 
 mod admission;
 pub mod client;
 mod log_limit;
+mod places;
 mod transport;
 
 use std::fmt;
@@ -35,20 +37,20 @@ use nbd_net::canonical;
 use nbd_tls::{Stream, Tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use self::admission::{Admission, Connection, admit};
+use self::places::{Place, Places};
 use self::transport::{Acceptor, Transport};
 pub use self::transport::{Encrypted, PeerCertificate};
 use crate::tasks::{self, BoxFuture};
 
-/// Maximum concurrent connections of one HTTP server. Further connections wait in the kernel's
-/// backlog. Probes, scrapers and consoles need only a few. Each connection costs a descriptor and
-/// tens of KiB.
+/// Maximum concurrent connections of one HTTP server. Further connections wait, or replace those
+/// that have sent no request. Probes, scrapers and consoles need only a few. Each connection costs
+/// a descriptor and tens of KiB.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
 
 /// The largest head of a request. A URL with the longest volume name has 20 KiB, and browsers
@@ -89,19 +91,18 @@ async fn serve_bounded(
     connections_max: usize,
     idle_timeout: Duration,
 ) {
-    let permits = Arc::new(Semaphore::new(connections_max));
     let awaiting_first_byte = TaskTracker::new();
     let mut listener = BoundedListener {
         listener,
         acceptor: Acceptor::new(tls.clone()),
-        permits,
+        places: Places::new(connections_max),
         idle_timeout,
         awaiting_first_byte: awaiting_first_byte.clone(),
     };
     let router = router.layer(axum::middleware::from_fn_with_state(Admission::new(tls), admit));
     let (connections, closing) = (TaskTracker::new(), CancellationToken::new());
-    while let Some(stream) = stop.run_until_cancelled(listener.accept()).await {
-        let served = serve_connection(stream, router.clone(), closing.clone());
+    while let Some((stream, place)) = stop.run_until_cancelled(listener.accept()).await {
+        let served = serve_connection(stream, place, router.clone(), closing.clone());
         tasks::spawn(connections.track_future(served));
     }
     drop(listener);
@@ -114,19 +115,28 @@ async fn serve_bounded(
 }
 
 /// Serves requests until the connection ends. After `closing`, it only finishes the current one.
-async fn serve_connection(stream: BoundedStream, router: Router, closing: CancellationToken) {
+async fn serve_connection(
+    stream: BoundedStream,
+    place: Place,
+    router: Router,
+    closing: CancellationToken,
+) {
     let (connection, router) = (stream.connection.clone(), TowerToHyperService::new(router));
-    let service = service_fn(move |mut request: Request<Incoming>| {
+    let service = service_fn(|mut request: Request<Incoming>| {
+        place.keep();
         request.extensions_mut().insert(ConnectInfo(connection.clone()));
         router.call(request)
     });
     let mut builder = http1::Builder::new();
     builder.max_buf_size(HEAD_BYTES_MAX).max_header_size(HEAD_BYTES_MAX);
     let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service));
-    if closing.run_until_cancelled(served.as_mut()).await.is_none() {
-        served.as_mut().graceful_shutdown();
-        let _ = served.await;
-    }
+    let finished = async {
+        if closing.run_until_cancelled(served.as_mut()).await.is_none() {
+            served.as_mut().graceful_shutdown();
+            let _ = served.await;
+        }
+    };
+    place.hold_during(finished).await;
 }
 
 /// The peer's address, available to handlers through `axum::extract::ConnectInfo`.
@@ -143,32 +153,29 @@ impl fmt::Display for ClientAddress {
 struct BoundedListener {
     listener: TcpListener,
     acceptor: Acceptor,
-    permits: Arc<Semaphore>,
+    places: Places,
     idle_timeout: Duration,
     /// Tracks the connections that have not sent a byte yet.
     awaiting_first_byte: TaskTracker,
 }
 
 impl BoundedListener {
-    async fn accept(&mut self) -> BoundedStream {
-        // The semaphore is never closed, so the `else` branch does not run.
-        let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else {
-            return std::future::pending().await;
-        };
+    async fn accept(&mut self) -> (BoundedStream, Place) {
         // axum's own listener waits and retries when accepting fails.
         let (stream, address) = Listener::accept(&mut self.listener).await;
+        let place = self.places.take().await;
         let _ = stream.set_nodelay(true);
         let deadline = Box::pin(tokio::time::sleep(self.idle_timeout));
         let (client, encrypted) = (canonical(address), Arc::new(OnceLock::new()));
         let local = stream.local_addr().ok().map(|local| canonical(local).ip());
-        BoundedStream {
+        let stream = BoundedStream {
             transport: self.acceptor.start(stream, client, Arc::clone(&encrypted)),
             connection: Connection { client, local, encrypted },
             deadline,
             idle_timeout: self.idle_timeout,
             awaiting_first_byte: Some(self.awaiting_first_byte.token()),
-            _permit: permit,
-        }
+        };
+        (stream, place)
     }
 }
 
@@ -179,7 +186,6 @@ struct BoundedStream {
     deadline: Pin<Box<Sleep>>,
     idle_timeout: Duration,
     awaiting_first_byte: Option<TaskTrackerToken>,
-    _permit: OwnedSemaphorePermit,
 }
 
 impl BoundedStream {
@@ -355,6 +361,29 @@ mod tests {
         let _ = silent.read_to_end(&mut rest).await;
         server.stop.cancel();
         server.task.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_new_connection_replaces_only_those_without_a_request() {
+        const REQUEST: &[u8] = b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n";
+        let (readiness, []) = Readiness::new([]);
+        let server = serve(readiness, 3, LONG).await;
+        let mut kept = TcpStream::connect(server.address).await.unwrap();
+        let mut answer = [0; 1024];
+        kept.write_all(REQUEST).await.unwrap();
+        assert!(kept.read(&mut answer).await.unwrap() > 0);
+        let mut silent = Vec::new();
+        for start in ["", "GET /livez HTT", ""] {
+            let mut stream = TcpStream::connect(server.address).await.unwrap();
+            stream.write_all(start.as_bytes()).await.unwrap();
+            silent.push(stream);
+        }
+
+        let live = tokio::time::timeout(LONG / 2, get(server.address, "/livez")).await.unwrap();
+        assert!(live.starts_with("HTTP/1.1 200"), "{live}");
+        assert_eq!(silent[0].read(&mut answer).await.unwrap(), 0);
+        kept.write_all(REQUEST).await.unwrap();
+        assert!(kept.read(&mut answer).await.unwrap() > 0);
     }
 
     #[tokio::test]
