@@ -25,6 +25,9 @@ use crate::shell;
 /// The running executable, even if its file has been replaced.
 const CURRENT_EXE: &str = "/proc/self/exe";
 
+/// The default log filter of a machine. Unlike a trial, it must record each change.
+const MACHINE_LOG_FILTER: &str = "warn,audit=info";
+
 /// Timeout for one request to `/readyz`.
 const READY_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -208,7 +211,11 @@ impl ProcessConfig {
         command.arg0("nbdctl").arg("service").arg(format!("--parent={}", std::process::id()));
         command.arg(self.service).args(&self.flags);
         if env::var_os("RUST_LOG").is_none_or(|filter| filter.is_empty()) {
-            command.env("RUST_LOG", super::LOG_FILTER);
+            let filter = match self.launch {
+                Launch::Running => super::LOG_FILTER,
+                Launch::Installed(_) => MACHINE_LOG_FILTER,
+            };
+            command.env("RUST_LOG", filter);
         }
         if let Launch::Installed(variables) = &self.launch {
             command.envs(variables.iter().cloned());
