@@ -12,7 +12,7 @@ use super::invitations::Invited;
 use super::machines::holder_name;
 use super::{AccessRecord, MACHINE_ROLES, check_machine};
 use crate::limits::{BACKDATING_MAX, SHARED_BYTES_MAX};
-use crate::record::Enrolment;
+use crate::record::{Enrolment, Holder};
 use crate::renewal::parse_request;
 use crate::signer::{Signer, key_digest};
 use crate::validity::now;
@@ -79,22 +79,37 @@ impl AccessRecord {
     /// Returns the positions of the holders that get certificates.
     pub(super) fn admit(&mut self, invited: &Invited, name: &str) -> Result<Vec<usize>, Error> {
         let role = invited.role();
-        if let Some(holder) = self.valid(role).find(|holder| holder.name == name)
-            && (!invited.replace || holder.machine().is_some_and(|machine| machine != name))
-        {
-            return Err(Error::Refused(format!(
-                "the name {name:?} is taken: choose another one, or replace its holder with \
-                 `nbdctl invite {} {name} --replace`",
-                invited.kind.as_str()
-            )));
-        }
-        if self.0.find(name).is_ok_and(|index| self.0.holders[index].role == role) {
+        let is_reusable = |index: &usize| {
+            let holder = &self.0.holders[*index];
+            holder.role == role || self.may_change_role(holder)
+        };
+        if let Some(index) = self.0.find(name).ok().filter(is_reusable) {
+            let holder = &self.0.holders[index];
+            if !holder.is_revoked() && (!invited.replace || is_part_of_machine(holder)) {
+                return Err(Error::Refused(format!(
+                    "the name {name:?} is taken: choose another one, or replace its holder with \
+                     `nbdctl invite {} {name} --replace`",
+                    invited.kind.as_str()
+                )));
+            }
             self.revoke_name(name);
+            let holder = &mut self.0.holders[index];
+            holder.role = role;
+            holder.project.clone_from(&invited.project);
         }
         match role {
             Role::Node => self.admit_machine(name),
             _ => Ok(vec![self.0.admit(role, invited.project.clone(), name)?]),
         }
+    }
+
+    /// No client or admin can take the name of a machine that has any valid certificate.
+    fn may_change_role(&self, holder: &Holder) -> bool {
+        if holder.role != Role::Node {
+            return !holder.role.is_process() && !is_part_of_machine(holder);
+        }
+        let mut parts = self.0.holders.iter().filter(|it| it.machine() == Some(&holder.name));
+        holder.is_revoked() && parts.all(Holder::is_revoked)
     }
 
     fn admit_machine(&mut self, name: &str) -> Result<Vec<usize>, Error> {
@@ -234,6 +249,10 @@ impl AccessRecord {
             machine: is_machine.then(grant).transpose()?,
         })
     }
+}
+
+fn is_part_of_machine(holder: &Holder) -> bool {
+    holder.machine().is_some_and(|machine| machine != holder.name)
 }
 
 fn invited_name(invited: &Invited, machine: Option<&NewMachine>) -> Result<String, Error> {

@@ -21,7 +21,8 @@ struct Cluster {
 
 fn machine(name: &str) -> NewMachine {
     let (nbd, api) = (format!("{name}:1"), format!("{name}:2"));
-    NewMachine { name: name.into(), hosts: vec![name.into()], nbd, api, level_max: 7 }
+    let hosts = vec![name.into()];
+    NewMachine { name: name.into(), hosts, nbd, api, level_max: 7 }
 }
 
 fn wish(kind: InvitationKind, name: Option<&str>) -> CreateInvitation {
@@ -329,4 +330,34 @@ fn the_record_is_almost_full_well_before_it_refuses_a_client() {
     assert!(!record.is_almost_full());
     record.0.holders.resize(285, client);
     assert!(record.is_almost_full() && record.check_room_for_new().is_ok());
+}
+
+// Bug: a name kept its role and its project for ever.
+#[test]
+fn an_invitation_changes_the_role_or_project_of_a_name() {
+    let mut cluster = Cluster::new();
+    let b = Authority::open(&cluster.add(Machine, "b")).unwrap();
+    let dir = cluster.add(Client, "web");
+    let mut earlier = certificate(&dir).identity;
+    for (kind, project) in [(Client, Some("shop")), (Admin, None), (Machine, None)] {
+        assert!(b.store_copy(&cluster.record).unwrap());
+        let wish =
+            CreateInvitation { project: project.map(str::to_owned), ..wish(kind, Some("web")) };
+        assert!(cluster.invite(&wish).unwrap_err().to_string().contains("--replace"));
+        let token = cluster.invite(&CreateInvitation { replace: true, ..wish }).unwrap();
+        let answer = cluster.join(&token, kind.as_str(), (kind == Machine).then_some("web"));
+        let new = nbd_tls::Certificate::from_pem(&answer.unwrap().certificates[0]).unwrap();
+        b.merge_into(&mut cluster.record).unwrap();
+        assert!(cluster.record.is_revoked(&earlier.serial) && !cluster.record.is_revoked("web"));
+        assert_ne!((new.identity.role, &new.identity.project), (earlier.role, &earlier.project));
+        earlier = new.identity;
+    }
+
+    cluster.record.revoke(&earlier.serial).unwrap();
+    for name in ["web", "lb.web", "root.web"] {
+        let wish = CreateInvitation { replace: true, ..wish(Client, Some(name)) };
+        assert!(cluster.invite(&wish).is_err(), "{name} belongs to a machine");
+    }
+    cluster.record.note_removals([("web", 7, true)].into_iter());
+    assert_eq!(certificate(&cluster.add(Client, "web")).identity.role, nbd_tls::Role::Client);
 }
