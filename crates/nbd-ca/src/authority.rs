@@ -195,6 +195,13 @@ impl Authority {
         validity: Validity,
     ) -> Result<Certificate, Error> {
         let (_lock, mut record) = self.lock()?;
+        // The services of a machine would not find a directory with this name.
+        if let Some(machine) = record.find(name).ok().and_then(|at| record.holders[at].machine()) {
+            return Err(Error::Refused(format!(
+                "the name {name:?} belongs to the machine {machine}: join there with the token of \
+                 `nbdctl invite machine {machine} --replace`"
+            )));
+        }
         let index = admit(&mut record, role, project, name, hosts)?;
         self.check_is_here(&record, &record.holders[index])?;
         let pair = new_pair(&self.signer_for(&record, role)?, &mut record, index, validity)?;

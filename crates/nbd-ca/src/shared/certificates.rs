@@ -41,7 +41,7 @@ impl AccessRecord {
     /// Revokes a name, a whole machine, or one serial number. Returns these certificates.
     ///
     /// # Errors
-    /// It is unknown, or nobody could manage the cluster afterwards.
+    /// It is unknown, or nobody could manage or use the cluster afterwards.
     pub fn revoke(&mut self, name_or_serial: &str) -> Result<Vec<IssuedCertificate>, Error> {
         let needed = [Role::Control, Role::Admin].map(|role| (role, self.valid(role).count()));
         let (index, positions) = self.0.select(name_or_serial)?;
@@ -57,6 +57,7 @@ impl AccessRecord {
                 bundle::key_file(&holder.name)
             )));
         }
+        let had_balancer = !self.addresses().nbd.is_empty();
         let mut serial = None;
         if holder.name == name_or_serial {
             self.revoke_name(name_or_serial);
@@ -76,6 +77,13 @@ impl AccessRecord {
                      manage the cluster: first add one with `nbdctl invite`"
                 )));
             }
+        }
+        if had_balancer && self.valid(Role::Balancer).next().is_none() {
+            return Err(Error::Refused(
+                "no load balancer would remain, and no client could attach: run `nbdctl ca renew` \
+                 on its machine, and revoke the old serial number"
+                    .to_owned(),
+            ));
         }
         let is_meant = |it: &IssuedCertificate| match &serial {
             Some(serial) => it.serial == *serial,

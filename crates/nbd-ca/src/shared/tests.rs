@@ -361,3 +361,16 @@ fn an_invitation_changes_the_role_or_project_of_a_name() {
     cluster.record.note_removals([("web", 7, true)].into_iter());
     assert_eq!(certificate(&cluster.add(Client, "web")).identity.role, nbd_tls::Role::Client);
 }
+
+// Bug: the revocation ended all attaches, and `ca issue` then wrote a directory that nothing read.
+#[test]
+fn the_last_load_balancer_stays_and_only_a_join_replaces_a_revoked_one() {
+    let mut cluster = Cluster::new();
+    assert!(matches!(cluster.change(|record, _| record.revoke("lb.a")), Err(Error::Refused(_))));
+    cluster.add(Machine, "b");
+    let Cluster { ca, record, .. } = &mut cluster;
+    record.revoke("lb.a").unwrap();
+    assert!(ca.store_copy(record).unwrap());
+    let error = ca.issue(Role::Balancer, "lb.a", &[], Validity::default()).unwrap_err();
+    assert!(error.to_string().contains("invite machine a --replace"), "{error}");
+}
