@@ -24,6 +24,20 @@ impl AccessRecord {
         }
     }
 
+    /// The clients and admins whose newest certificate expires soon, or has expired. Each name
+    /// comes with whether it has joined, and can therefore renew the certificate itself.
+    #[must_use]
+    pub fn expiring_clients(&self) -> Vec<(String, bool)> {
+        let is_expiring = |holder: &&Holder| {
+            let early = nbd_tls::warning_time(holder.lifetime().unsigned_abs());
+            holder.certificates.last().is_some_and(|newest| newest.not_after < now() + early)
+        };
+        let clients = self.valid(Role::Client).chain(self.valid(Role::Admin));
+        // The control API renews root's certificate, and `nbd-kube` that of the driver.
+        let clients = clients.filter(|it| it.machine().is_none() && !self.is_from_bundle(it));
+        clients.filter(is_expiring).map(|it| (it.name.clone(), it.enrolment.is_some())).collect()
+    }
+
     /// Each trusted CA, in PEM format.
     #[must_use]
     pub fn ca_certificates(&self) -> Vec<String> {

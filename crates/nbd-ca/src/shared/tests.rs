@@ -374,3 +374,25 @@ fn the_last_load_balancer_stays_and_only_a_join_replaces_a_revoked_one() {
     let error = ca.issue(Role::Balancer, "lb.a", &[], Validity::default()).unwrap_err();
     assert!(error.to_string().contains("invite machine a --replace"), "{error}");
 }
+
+#[test]
+fn clients_count_as_expiring_until_they_are_renewed_or_revoked() {
+    let mut cluster = Cluster::new();
+    cluster.add(Admin, "ann");
+    let Cluster { ca, record, .. } = &mut cluster;
+    assert!(ca.store_copy(record).unwrap());
+    ca.issue(Role::Client, "vm", &[], Validity::default()).unwrap();
+    ca.merge_into(record).unwrap();
+    for (days_left, count) in [(31, 0), (29, 2), (-1, 2)] {
+        for issued in record.0.holders.iter_mut().flat_map(|it| &mut it.certificates) {
+            issued.not_after = now() + DAY * days_left;
+            issued.issued_at = issued.not_after - DAY * 400;
+        }
+        assert_eq!(record.expiring_clients().len(), count, "{days_left} days");
+    }
+    assert_eq!(record.expiring_clients(), [("vm".to_owned(), false), ("ann".to_owned(), true)]);
+    record.revoke("ann").unwrap();
+    ca.renew(&["vm"], &[], None).unwrap();
+    ca.merge_into(record).unwrap();
+    assert_eq!(record.expiring_clients(), []);
+}

@@ -48,6 +48,7 @@ async fn access(api: &Api) -> Option<AccessView> {
         rotation: record.rotation_step(),
         has_bundle: record.has_bundle(),
         is_almost_full: record.is_almost_full(),
+        expiring_clients: record.expiring_clients(),
         machines: api.control_processes().await,
     })
 }

@@ -1,5 +1,5 @@
-//! Control APIs that do not follow the access record, a full record, and an unfinished change of
-//! the CA.
+//! Control APIs that do not follow the access record, a full record, an unfinished change of the
+//! CA, and clients whose certificates expire.
 
 use nbd_api::access::{ControlProcess, RotationStep};
 use nbd_api::{HealthWarning, WarningKind};
@@ -10,6 +10,15 @@ use super::{Overview, warning};
 pub(super) const FOLLOW_MAP: &str = "it takes the list from the cluster within seconds; if not, \
     check its log and its link to the nodes";
 
+/// The most clients that one warning names.
+const NAMES_MAX: usize = 5;
+
+const RENEW_JOINED: &str = "run `nbdctl health` there as the user who has joined; after the \
+    expiry, join again with `nbdctl invite --replace`; if it is gone, run `nbdctl ca revoke NAME`";
+
+const RENEW_ISSUED: &str = "run `nbdctl ca renew NAME` on the machine that has issued it, and \
+    copy its TLS directory again; if it is unused, run `nbdctl ca revoke NAME`";
+
 /// What health needs of the access record.
 #[derive(Debug)]
 pub struct AccessView {
@@ -18,6 +27,8 @@ pub struct AccessView {
     /// Whether `nbd-kube` renews the certificates of the processes.
     pub has_bundle: bool,
     pub is_almost_full: bool,
+    /// The clients and admins whose certificates expire soon, each with whether it has joined.
+    pub expiring_clients: Vec<(String, bool)>,
     /// The machines that `init` or `join` has set up, with the answers of their control APIs.
     pub machines: Vec<(String, Result<ControlProcess, String>)>,
 }
@@ -88,7 +99,22 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
                       and run `nbdctl ca revoke`";
         warnings.push(warning(WarningKind::AccessRecordFull, None, message, advice.to_owned()));
     }
+    for (has_joined, advice) in [(true, RENEW_JOINED), (false, RENEW_ISSUED)] {
+        let clients = access.expiring_clients.iter().filter(|(_, it)| *it == has_joined);
+        let names = Vec::from_iter(clients.map(|(name, _)| name.as_str()));
+        warnings.extend(expiring(&names, advice));
+    }
     warnings
+}
+
+fn expiring(names: &[&str], advice: &str) -> Option<HealthWarning> {
+    let who = match names.len() {
+        0 => return None,
+        1..=NAMES_MAX => names.join(", "),
+        count => format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX),
+    };
+    let message = format!("the client certificate of {who} expires soon, or has expired");
+    Some(warning(WarningKind::CertificateExpires, None, message, advice.to_owned()))
 }
 
 #[cfg(test)]
@@ -126,6 +152,7 @@ mod tests {
             rotation,
             has_bundle: false,
             is_almost_full: true,
+            expiring_clients: (1..=7).map(|n| (format!("c{n}"), n < 7)).collect(),
             machines,
         });
         assert_eq!(
@@ -136,6 +163,9 @@ mod tests {
                 "the control API of n3 does not answer: refused",
                 "a change of the CA is unfinished, so the old CA is still trusted",
                 "the record of certificates and tokens is over 80 % full",
+                "the client certificate of c1, c2, c3, c4, c5 and 1 more expires soon, or has \
+                 expired",
+                "the client certificate of c7 expires soon, or has expired",
             ]
         );
     }
@@ -148,6 +178,7 @@ mod tests {
             rotation: RotationStep::None,
             has_bundle: false,
             is_almost_full: false,
+            expiring_clients: Vec::new(),
             machines: vec![("gone".to_owned(), Err("refused".to_owned()))],
         });
         assert_eq!(warnings(&overview).len(), 1);
@@ -170,6 +201,7 @@ mod tests {
             rotation,
             has_bundle: false,
             is_almost_full: false,
+            expiring_clients: Vec::new(),
             machines,
         });
         assert_eq!(overview.warnings()[0].advice, FOLLOW_MAP);
