@@ -89,6 +89,7 @@ const fn title(step: RotationStep) -> &'static str {
 fn timed_out(missing: &str, flags: &Rotate) -> Failure {
     let failure = Failure::new(UNAVAILABLE, format!("the change of the CA waits for {missing}"))
         .hint("start the missing machines; on a client without nbd-attach, run `nbdctl health`")
+        .hint("for a name from `ca issue`, run `nbdctl ca renew NAME` where it was issued")
         .hint(CONTINUE_HINT);
     if flags.force { failure } else { failure.hint("--force gives up those that are missing") }
 }

@@ -3,7 +3,7 @@
 use nbd_access::Project;
 use nbd_api::access::{AdoptCa, IssuedCertificate};
 use nbd_api_client::Unreadable;
-use nbd_ca::{Authority, Certificate, Error};
+use nbd_ca::{Authority, Certificate, Error, Role};
 use nbd_service::stderr;
 use serde_json::Value;
 
@@ -14,6 +14,11 @@ use crate::api::{Client, requests};
 use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
 use crate::output::Output;
 use crate::{human, revocation};
+
+const LEFT_BY_ADMIN: &str = "
+What this admin has created stays. After a theft, check these lists of `nbdctl`:
+  ca list, node list, token list, invite list, repo list, job list, notify list
+Also check the access rules of the volumes. If a machine has joined, it has the CA's key.";
 
 /// `found` is the result of the search for a CA on this machine.
 pub(super) fn run(
@@ -86,7 +91,10 @@ fn revoke(client: &Client, local: Option<&Authority>, name: &str) -> Result<Repo
     if revoked.certificates.iter().any(|it| it.machine.is_some()) {
         advice += "\nA machine has the CA's key. If it was stolen, run `nbdctl ca rotate`.";
     } else {
-        advice += "\nIf the client had a token, that stays valid until `nbdctl token rm`.";
+        advice += "\nTokens from `nbdctl token create` stay valid until `nbdctl token rm`.";
+        if revoked.certificates.iter().any(|it| it.role == Role::Admin.to_string()) {
+            advice += LEFT_BY_ADMIN;
+        }
     }
     Ok(Report::Changed(describe(revoked.certificates, local)?, advice))
 }
