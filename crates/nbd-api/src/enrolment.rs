@@ -118,6 +118,10 @@ pub struct NewMachine {
     pub api: String,
     /// The highest format level of its release.
     pub level_max: u32,
+    /// The ID of its data directory in hexadecimal, if it brings one. The data of a removed node is
+    /// refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_directory: Option<String>,
 }
 
 /// The answer to a join.

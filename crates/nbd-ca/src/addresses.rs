@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 use crate::files::{self, Content};
 
-const FILE: &str = "addresses.toml";
+pub(crate) const FILE: &str = "addresses.toml";
 
 /// Each address is a host with a port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

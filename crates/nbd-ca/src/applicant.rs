@@ -20,7 +20,7 @@ use crate::{
     check_machine,
 };
 
-const KEYS: &str = ".join-keys.pem";
+pub(crate) const KEYS: &str = ".join-keys.pem";
 
 const SEALING_KEY: &str = "sealing.key";
 

@@ -22,7 +22,7 @@ pub const BALANCER: &str = "balancer";
 pub const CONTROL: &str = "control";
 
 /// A new CA is built here and then renamed, so that it exists completely or not at all.
-const STAGING_DIRECTORY: &str = ".ca.new";
+pub(crate) const STAGING_DIRECTORY: &str = ".ca.new";
 
 /// The directory of a cluster CA.
 #[derive(Debug, Clone)]

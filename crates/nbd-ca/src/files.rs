@@ -90,6 +90,11 @@ pub(crate) fn replace(dir: &Path, files: &[Content<'_>]) -> Result<(), Error> {
     })
 }
 
+/// Whether a crash in [`replace`] may have left `name` behind, in place of `file`.
+pub(crate) fn is_temporary_of(file: &str, name: &str) -> bool {
+    name.strip_prefix(&format!(".{file}.")).is_some_and(|it| u64::from_str_radix(it, 16).is_ok())
+}
+
 /// The caller holds the lock of the CA, so one name is enough.
 pub(crate) fn check_writable(dir: &Path) -> Result<(), Error> {
     let path = dir.join(".probe");

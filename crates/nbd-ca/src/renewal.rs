@@ -12,7 +12,7 @@ use crate::record::{Holder, Issued, Record};
 use crate::validity::now;
 use crate::{Authority, Error, Role, Validity, signer};
 
-const PENDING_KEY: &str = ".renewal-key.pem";
+pub(crate) const PENDING_KEY: &str = ".renewal-key.pem";
 
 /// A new key of a process, and the request to certify it. The key never leaves the process.
 pub struct RenewalRequest {

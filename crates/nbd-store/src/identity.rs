@@ -33,11 +33,13 @@ const UNFINISHED_FILE: &str = "identity.new";
 pub(crate) const DISCARD_ALL_FILE: &str = "discard-all";
 /// The name of the identity file while the log is discarded; see `damaged`.
 pub(crate) const DISCARD_LOG_FILE: &str = "discard-log";
-const IDENTITY_NAMES: [&str; 3] = [IDENTITY_FILE, DISCARD_ALL_FILE, DISCARD_LOG_FILE];
-pub(crate) const LOCK_FILE: &str = "lock";
+/// The identity file has one of these names.
+pub const IDENTITY_NAMES: [&str; 3] = [IDENTITY_FILE, DISCARD_ALL_FILE, DISCARD_LOG_FILE];
+/// A running node holds an exclusive lock on this file.
+pub const LOCK_FILE: &str = "lock";
 /// The files allowed in a directory without an identity. The store or the file system creates them
 /// before the identity exists.
-const HARMLESS_FILES: [&str; 3] = [LOCK_FILE, UNFINISHED_FILE, "lost+found"];
+pub const HARMLESS_FILES: [&str; 3] = [LOCK_FILE, UNFINISHED_FILE, "lost+found"];
 
 const MAGIC: [u8; 8] = *b"CNDRBLCK";
 const VERSION: u32 = 1;

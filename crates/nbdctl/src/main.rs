@@ -76,6 +76,9 @@ enum Command {
     /// Join a cluster as a machine, client or admin, by invitation.
     #[command(after_help = setup::join::HELP)]
     Join(Box<setup::join::Args>),
+    /// Undo `init` or `join` on this machine.
+    #[command(after_help = setup::leave::HELP)]
+    Leave(setup::leave::Args),
     /// Run one service, such as nbd-replica, nbd-lb or nbd-control.
     #[command(after_help = program::HELP)]
     Service(program::Args),
@@ -190,8 +193,18 @@ enum Command {
 }
 
 /// Commands that do not use the control API.
-const WITHOUT_API: [&str; 9] =
-    ["up", "init", "join", "service", "detach", "replica", "balance", "probe", "completions"];
+const WITHOUT_API: [&str; 10] = [
+    "up",
+    "init",
+    "join",
+    "leave",
+    "service",
+    "detach",
+    "replica",
+    "balance",
+    "probe",
+    "completions",
+];
 
 /// Builds the command line. The help shows the API flags only for commands that use the API.
 fn command() -> clap::Command {
@@ -257,6 +270,9 @@ fn main() -> ExitCode {
         }
         Command::Join(args) => {
             return without_api(&api_flags, || exit_code(setup::join::run(&args)));
+        }
+        Command::Leave(args) => {
+            return without_api(&api_flags, || exit_code(setup::leave::run(&args)));
         }
         Command::Service(args) => return without_api(&api_flags, || program::run(args)),
         Command::Replica(args) => {

@@ -16,8 +16,14 @@ use super::*;
 /// clusters `listed`. Returns whether the secret has arrived, and the error.
 fn join(serving: &str, listed: &[usize], ahead: Duration) -> (bool, String) {
     let (dir, [nbd, api]) = (tempfile::tempdir().unwrap(), ["a:1", "a:2"].map(String::from));
-    let machine =
-        NewMachine { name: "a".into(), hosts: vec!["127.0.0.1".into()], nbd, api, level_max: 7 };
+    let machine = NewMachine {
+        name: "a".into(),
+        hosts: vec!["127.0.0.1".into()],
+        nbd,
+        api,
+        level_max: 7,
+        data_directory: None,
+    };
     let found = |name| Authority::found(&dir.path().join(name), "prod", &machine).unwrap();
     let mut records = ["0", "1"].map(|name| found(name).shared_copy().unwrap().unwrap());
     let certificates = listed.iter().flat_map(|at| records[*at].ca_certificates()).collect();

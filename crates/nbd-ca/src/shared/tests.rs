@@ -22,7 +22,7 @@ struct Cluster {
 fn machine(name: &str) -> NewMachine {
     let (nbd, api) = (format!("{name}:1"), format!("{name}:2"));
     let hosts = vec![name.into()];
-    NewMachine { name: name.into(), hosts, nbd, api, level_max: 7 }
+    NewMachine { name: name.into(), hosts, nbd, api, level_max: 7, data_directory: None }
 }
 
 fn wish(kind: InvitationKind, name: Option<&str>) -> CreateInvitation {
@@ -395,4 +395,21 @@ fn clients_count_as_expiring_until_they_are_renewed_or_revoked() {
     ca.renew(&["vm"], &[], None).unwrap();
     ca.merge_into(record).unwrap();
     assert_eq!(record.expiring_clients(), []);
+}
+
+#[test]
+fn a_removal_of_credentials_spares_other_files() {
+    let mut cluster = Cluster::new();
+    for (kind, name) in [(Machine, "b"), (Client, "web")] {
+        let dir = cluster.add(kind, name);
+        for file in ["notes.txt", "client-key.pem.old", ".client-key.pem.1f"] {
+            std::fs::write(dir.join(file), "").unwrap();
+        }
+        for _ in 0..2 {
+            remove_credentials(&dir, (kind == Machine).then_some(name)).unwrap();
+        }
+        let mut left = Vec::from_iter(dir.read_dir().unwrap().map(|it| it.unwrap().file_name()));
+        left.sort();
+        assert_eq!(left, ["client-key.pem.old", "notes.txt"]);
+    }
 }

@@ -9,7 +9,7 @@ use nbd_api::{ProblemType, Timestamp};
 use nbd_ca::AccessRecord;
 use nbd_health::cluster::map::MAP_SHARD;
 use nbd_health::overview::Overview;
-use nbd_model::EventKind;
+use nbd_model::{ClusterMap, EventKind};
 use nbd_rpc::v1::Event;
 use nbd_service::http::Encrypted;
 
@@ -68,10 +68,14 @@ pub(super) async fn enrol(
     } else {
         Overview::default()
     };
+    let map = api.cluster.map().unwrap_or_default();
     let changed = api.change_access(move |record, ca| {
         let before = record.invitations();
         let enrolled = record.enrol(ca, &request)?;
-        request.machine.as_ref().map_or(Ok(()), |machine| check_level(machine, level))?;
+        if let Some(machine) = &request.machine {
+            check_level(machine, level)?;
+            check_not_removed(machine, &map)?;
+        }
         // If this answer is lost, the cluster must still be able to repeat it.
         check_majorities(&overview, |_, tls| record.is_revoked(&tls.serial))?;
         Ok((enrolled, record.invitations() != before))
@@ -129,4 +133,16 @@ fn check_level(machine: &NewMachine, level: u32) -> Result<(), ErrorResponse> {
          cluster's release, and repeat the command",
         machine.level_max
     )))
+}
+
+/// The node would be refused at its start, but by then its name and the invitation would be used.
+fn check_not_removed(machine: &NewMachine, map: &ClusterMap) -> Result<(), ErrorResponse> {
+    let own = machine.data_directory.as_ref().and_then(|id| u128::from_str_radix(id, 16).ok());
+    if !map.removed.iter().any(|(_, directory)| Some(*directory) == own) {
+        return Ok(());
+    }
+    Err(ErrorResponse::conflict(
+        "this machine has the data of a removed node: run `nbdctl leave --delete-data --force`, \
+         or give --data-dir an empty directory",
+    ))
 }

@@ -114,7 +114,8 @@ Examples:
 If placement is manual, or the other nodes cannot take the replicas, the exit code is 3.";
 
 const STOLEN_MACHINE: &str = "note: a machine from `nbdctl init` or `nbdctl join` has the CA's \
-                              key; if it was stolen, run `nbdctl ca rotate` after the removal";
+                              key; after the removal, run `nbdctl leave` there; if it was \
+                              stolen, run `nbdctl ca rotate`";
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;

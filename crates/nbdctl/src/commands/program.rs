@@ -72,7 +72,7 @@ impl Service {
         Self::value_variants().iter().copied().find(|service| name == service.name())
     }
 
-    const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Replica => "nbd-replica",
             Self::LoadBalancer => "nbd-lb",

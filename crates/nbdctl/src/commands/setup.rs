@@ -4,6 +4,8 @@
 //! settings, and start the services. Each step can be repeated after a crash.
 //!
 //! - `init`, `join`: the order of the steps.
+//! - `leave`, `standing`: undo a setup, unless the cluster needs the machine.
+//! - `installation`: installs the program and its units, if no package has done so.
 //! - `progress`: the file that records the finished steps.
 //! - `machine`, `address`: the flags of a machine, and their checks.
 //! - `layout`, `files`: where the files are, and how they are written.
@@ -17,11 +19,14 @@ mod env_file;
 pub(super) mod files;
 mod first_start;
 pub(crate) mod init;
+mod installation;
 pub(crate) mod join;
 mod layout;
+pub(crate) mod leave;
 mod machine;
 mod progress;
 mod services;
 mod settings;
+mod standing;
 mod summary;
 pub(super) mod systemd;

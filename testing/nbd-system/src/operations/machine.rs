@@ -11,9 +11,21 @@ use super::{PATH, package, wait_until};
 /// No command of a procedure takes this long, even on busy processors.
 const COMMAND_MAX: &str = "120";
 
-/// What the installation of the package does. Small log segments spare the disk of the host.
-/// With a capacity, placement and health do not depend on how full that disk is.
-const INSTALL: &str = "sh /usr/share/cinderblock/postinst configure
+/// What the installation of the package does.
+pub(super) const INSTALL: &str = "sh /usr/share/cinderblock/postinst configure";
+
+/// Leaves only `/usr/bin/nbdctl` of the package, and gives the machine its own `/usr/local`.
+pub(super) const HIDE_PACKAGE: &str = "mkdir -p /disks/local/{bin,lib} /disks/units
+    cp /usr/lib/systemd/system/* /disks/units; rm /disks/units/nbd-*
+    tee -a /etc/mount-disks <<END | sh -e
+mount --bind /disks/local /usr/local
+mount --bind /disks/units /usr/lib/systemd/system
+END
+    systemctl daemon-reload";
+
+/// Small log segments spare the disk of the host. With a capacity, placement and health do not
+/// depend on how full that disk is.
+const SMALL_NODE: &str = "mkdir -p /etc/cinderblock
     echo NBD_LOG_SEGMENT_BYTES=4MiB > /etc/cinderblock/replica.env
     echo NBD_CAPACITY=4GiB >> /etc/cinderblock/replica.env";
 
@@ -60,9 +72,9 @@ impl Outcome {
 }
 
 impl Machine {
-    /// Boots a new machine with the package and an empty data disk. `nbd-1-N` has the address
+    /// Boots a new machine with an empty data disk, and runs `script`. `nbd-1-N` has the address
     /// 10.0.0.N, `test-N` has 10.0.1.N, and `client-N` has 10.0.2.N. Each node is named `nbd-1-N`.
-    pub(super) fn install(name: &str, site: &Path, switch: String) -> Self {
+    pub(super) fn install(name: &str, site: &Path, switch: String, script: &str) -> Self {
         let number = name.rsplit('-').next().and_then(|number| number.parse().ok());
         let number: u8 = number.expect("the name of a machine ends with a number");
         let net = (0..).zip(["nbd-", "test-", "client-"]).find(|(_, kind)| name.starts_with(kind));
@@ -77,7 +89,8 @@ impl Machine {
         };
         package::create_root(&machine.path("/"));
         machine.boot();
-        machine.run(INSTALL);
+        machine.run(script);
+        machine.run(SMALL_NODE);
         machine.mount_new_disk(&machine.data_directory());
         machine
     }

@@ -4,6 +4,7 @@
 mod backups;
 mod disks;
 mod joined;
+mod leave;
 mod machines;
 mod majority;
 mod network;
@@ -25,6 +26,11 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         set_up: joined::set_up,
         ..scenario("joined-disk", &[(joined::DISK, 2)], joined::replace_disk)
+    },
+    Scenario {
+        programs: &["userdel"],
+        set_up: leave::set_up,
+        ..scenario("leave", &[(leave::LEAVE, 1)], leave::return_to_clean_machines)
     },
     Scenario {
         set_up: joined::set_up,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::clients::{Clients, NBD_PORT, SHARDS};
-use super::machine::{Machine, Outcome};
+use super::machine::{HIDE_PACKAGE, INSTALL, Machine, Outcome};
 use super::page::{Block, Page, Place};
 use super::switch::Switch;
 use super::{package, wait_until};
@@ -37,6 +37,8 @@ pub(super) struct Site {
     pub(super) final_address: &'static str,
     /// What the operator pastes in place of [`INVITATION`]: the last one that a block has printed.
     pub(super) invitation: String,
+    /// Whether new machines get the package. Otherwise they have only the program.
+    pub(super) has_package: bool,
     machines: Vec<Machine>,
     page: Page,
     /// The blocks that the scenario has used, by heading and index.
@@ -56,6 +58,7 @@ impl Site {
             test_cluster_file: String::new(),
             final_address: "10.0.0.1",
             invitation: String::new(),
+            has_package: true,
             machines: Vec::new(),
             page: Page::procedures().unwrap_or_else(|why| panic!("{why}")),
             used: BTreeSet::new(),
@@ -110,7 +113,9 @@ impl Site {
     }
 
     pub(super) fn add_machine(&mut self, name: &str) {
-        self.machines.push(Machine::install(name, self.directory.path(), self.switch.namespace()));
+        let script = if self.has_package { INSTALL } else { HIDE_PACKAGE };
+        let switch = self.switch.namespace();
+        self.machines.push(Machine::install(name, self.directory.path(), switch, script));
     }
 
     pub(super) fn machine(&self, name: &str) -> &Machine {

@@ -6,6 +6,7 @@ mod console;
 mod earlier_words;
 mod enrolment;
 mod killed;
+mod leave;
 mod losses;
 mod machines;
 mod releases;

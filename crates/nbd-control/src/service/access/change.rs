@@ -153,7 +153,14 @@ mod tests {
     /// Two control APIs with the same map each get a join with the last use. Counts the successes.
     async fn joins_with_the_last_use() -> usize {
         let (dir, [nbd, api]) = (tempfile::tempdir().unwrap(), ["a:1", "a:2"].map(String::from));
-        let machine = NewMachine { name: "a".into(), hosts: Vec::new(), nbd, api, level_max: 7 };
+        let machine = NewMachine {
+            name: "a".into(),
+            hosts: Vec::new(),
+            nbd,
+            api,
+            level_max: 7,
+            data_directory: None,
+        };
         let ca = Authority::found(dir.path(), "prod", &machine).unwrap();
         let (mut record, kind) = (ca.shared_copy().unwrap().unwrap(), InvitationKind::Client);
         let token = JoinToken {

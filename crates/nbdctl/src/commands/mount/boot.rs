@@ -27,7 +27,7 @@ pub(super) fn add(plan: &Plan) -> Result<String> {
     let is_new = !plan_file.exists();
     let install = || -> Result<()> {
         let program = env::current_exe().context("locate the nbdctl executable")?;
-        let mut nodes = names_in(&Path::new(UNITS).join("multi-user.target.wants"));
+        let mut nodes = files::names_in(&Path::new(UNITS).join("multi-user.target.wants"));
         nodes.retain(|name| name.starts_with("nbd-replica@"));
         files::create_directory(Path::new(PLANS), 0o700)?;
         files::write(&plan_file, &toml::to_string(plan)?, 0o600)?;
@@ -61,9 +61,15 @@ pub(super) fn remove(directory: &Path) -> Result<()> {
 
 /// All stored plans. A damaged one must not stop the commands for other directories.
 pub(super) fn plans() -> Vec<Plan> {
-    let names = names_in(Path::new(PLANS)).into_iter().filter(|name| name.ends_with(".toml"));
+    let names =
+        files::names_in(Path::new(PLANS)).into_iter().filter(|name| name.ends_with(".toml"));
     let plans = names.map(|name| read(&Path::new(PLANS).join(name)));
     plans.filter_map(|it| it.inspect_err(|error| warn(&format!("{error:#}"))).ok()).collect()
+}
+
+/// What each mount at boot attaches.
+pub(crate) fn targets() -> Vec<nbd_attach::Target> {
+    plans().into_iter().map(|plan| plan.target).collect()
 }
 
 /// Fails if anything but `volume` is mounted at `directory` at boot. That mount may still wait.
@@ -98,9 +104,4 @@ fn read(file: &Path) -> Result<Plan> {
 /// The plan and the unit.
 fn files_of(name: &str) -> (PathBuf, PathBuf) {
     (format!("{PLANS}/{name}.toml").into(), format!("{UNITS}/{name}.service").into())
-}
-
-fn names_in(directory: &Path) -> Vec<String> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }

@@ -1,4 +1,4 @@
-//! Writes that a crash never leaves half done, and the owner of the services' files.
+//! Writes and deletions that a crash never leaves half done, and the owner of the services' files.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -16,6 +16,9 @@ pub(super) struct Account {
 }
 
 impl Account {
+    /// Owns no file, and is in no group.
+    pub(super) const STRANGER: Self = Self { user: u32::MAX, group: u32::MAX };
+
     /// Takes over `path` and all below it. Follows no link below `path`.
     pub(super) fn take(self, path: &Path) -> Result<()> {
         let taken = fs::canonicalize(path).and_then(|path| self.take_tree(&path));
@@ -71,4 +74,42 @@ pub(crate) fn create_directory(path: &Path, mode: u32) -> Result<()> {
     rustix::process::umask(umask);
     let synced = created.and_then(|()| File::open(parent)?.sync_all());
     synced.with_context(|| format!("cannot create the directory {}", path.display()))
+}
+
+/// Durably deletes a file, and what a crash in [`write()`] has left of it. Both may be missing.
+pub(super) fn remove(path: &Path) -> Result<()> {
+    for path in [&path.with_added_extension("new"), path] {
+        let removed = fs::remove_file(path).and_then(|()| sync_parent(path));
+        unless_missing(removed).with_context(|| format!("cannot delete {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Deletes a directory with its content, if it exists. A mount point only becomes empty.
+pub(super) fn remove_tree(path: &Path) -> Result<()> {
+    match unless_missing(fs::remove_dir_all(path)) {
+        Err(error) if error.kind() == ErrorKind::ResourceBusy => Ok(()),
+        removed => removed.with_context(|| format!("cannot delete {}", path.display())),
+    }
+}
+
+/// Deletes a directory, unless it has files or is a mount point.
+pub(super) fn remove_if_empty(path: &Path) {
+    let _ = fs::remove_dir(path);
+}
+
+/// The sorted names in a directory. An unreadable one has none.
+pub(crate) fn names_in(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut names = Vec::from_iter(entries.filter_map(|it| it.file_name().into_string().ok()));
+    names.sort_unstable();
+    names
+}
+
+pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(path.with_file_name("."))?.sync_all()
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

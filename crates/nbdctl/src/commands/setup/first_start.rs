@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{CommandFactory as _, Parser as _};
-use nbd_map::{Join, JoinError};
+use nbd_map::JoinError;
 use nbd_model::{ClusterId, ClusterName, Zone};
 use nbd_replica::{Config, JoinSettings, Replica, StartError, Tuning};
 use nbd_rpc::v1::map_client::MapClient;
@@ -69,12 +69,7 @@ pub(super) fn register(
     progress: &Progress,
 ) -> Result<(), Failure> {
     run(layout, machine, async {
-        let addresses = progress.nodes.iter().map(|address| address.parse::<HostPort>());
-        let join = Join {
-            addresses: addresses.collect::<Result<_, _>>()?,
-            name: Some(progress.cluster.parse()?),
-            id: progress.cluster_id.as_deref().map(str::parse::<ClusterId>).transpose()?,
-        };
+        let join = progress.join(&[])?;
         let tls = Some(Tls::open(&layout.tls().join(&machine.name))?);
         if stored_map(&machine.data_dir).is_some() {
             // A node that was down at its removal does not know of it.
@@ -101,7 +96,7 @@ fn run<T>(
     let result = runtime.block_on(work);
     // This closes the last sockets and files, which the service is about to open.
     drop(runtime);
-    if let Some(account) = layout.account {
+    if let Some(account) = layout.account()? {
         account.take(&machine.data_dir)?;
         account.take(&layout.tls().join(&machine.name))?;
     }

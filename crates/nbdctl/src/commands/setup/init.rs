@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use nbd_ca::Authority;
 use nbd_model::ClusterName;
 
+use super::installation::Installation;
 use super::layout::{self, Layout};
 use super::machine::MachineFlags;
 use super::progress::{Progress, Stage};
@@ -13,7 +14,8 @@ use crate::failure::Failure;
 
 pub(crate) const HELP: &str = "\
 The command prints the line with which further machines join. It can be repeated: on a machine that
-is set up, it only starts the services.
+is set up, it only starts the services. Without the package, it installs this program and its units
+in /usr/local. `nbdctl leave` undoes the setup.
 
 Examples:
   nbdctl init prod
@@ -39,6 +41,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     nbd_ca::check_cluster(cluster).map_err(|error| Failure::usage(error.to_string()))?;
     let layout = Layout::of_machine(args.dir.as_deref())?;
     let earlier = Progress::load(&layout)?;
+    let installation = Installation::plan(&layout)?;
     if earlier.as_ref().is_some_and(|earlier| !may_continue(earlier, cluster)) {
         return Err(layout::other_cluster(&Progress::path(&layout)));
     }
@@ -46,6 +49,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let machine = args.machine.resolve(&layout, known, &[])?;
     if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.stage >= Stage::Configured) {
         let _lock = Progress::lock(&layout, Some(earlier))?;
+        installation.complete()?;
         return services::start_again(&layout, &machine, earlier);
     }
     if let Some(known) = known {
@@ -58,6 +62,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     machine.check_ports(None)?;
 
     let _lock = Progress::lock(&layout, earlier.as_ref())?;
+    installation.complete()?;
     let stage = earlier.map_or(Stage::Claimed, |earlier| earlier.stage);
     let mut progress = Progress {
         stage,

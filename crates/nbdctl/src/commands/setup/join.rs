@@ -1,32 +1,34 @@
 //! `nbdctl join`: uses an invitation, as a machine, client or admin.
 //!
 //! A member offers a new token to the cluster, because it may come from `invite --replace`. If the
-//! cluster refuses it, a machine starts as it is.
+//! cluster refuses it, a machine starts as it is, unless it is revoked.
 
 use std::convert::Infallible;
+use std::env;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, fs};
 
-use nbd_api::enrolment::{Enrolled, InvitationKind};
+use nbd_api::enrolment::{Enrolled, InvitationKind, NewMachine};
 use nbd_api_client::{EnrolError, enrol};
 use nbd_ca::{Applicant, JoinToken};
 use nbd_model::ClusterId;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::installation::Installation;
 use super::layout::{self, Layout};
 use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
-use super::{first_start, services, settings, summary, systemd};
+use super::{files, first_start, services, settings, standing, summary, systemd};
 use crate::commands::up::{print_err, print_out};
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, UNAVAILABLE};
 
 pub(crate) const HELP: &str = "\
 `nbdctl init` and `nbdctl invite` print the token. The command can be repeated: on a machine that is
-set up, it only starts the services.
+set up, it only starts the services. Without the package, it installs this program and its units in
+/usr/local. `nbdctl leave` undoes the setup.
 
 Examples:
   nbdctl join cb1-...
@@ -59,6 +61,7 @@ struct Joining {
     invitation: String,
     cluster_id: String,
     layout: Layout,
+    installation: Installation,
     /// Where the keys go.
     tls: PathBuf,
     /// The directories that did not exist before this run, innermost first.
@@ -90,10 +93,22 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         check_earlier(&layout, earlier, &cluster_id, is_machine)?;
     }
     let tls = if is_machine { layout.tls() } else { layout.client_tls() };
-    let new_directories =
-        tls.ancestors().take_while(|it| !it.exists()).map(Path::to_owned).collect();
+    let missing = |path: &Path| {
+        Vec::from_iter(path.ancestors().take_while(|it| !it.exists()).map(Path::to_owned))
+    };
+    let new_directories = [missing(&tls), missing(&layout.config)].concat();
+    let installation = Installation::plan(&layout)?;
     let invitation = format!("{:016x}", xxh3_64(text.as_bytes()));
-    let joining = Joining { token, invitation, cluster_id, layout, tls, new_directories, earlier };
+    let joining = Joining {
+        token,
+        invitation,
+        cluster_id,
+        layout,
+        installation,
+        tls,
+        new_directories,
+        earlier,
+    };
     if is_machine { joining.add_machine(&args.machine) } else { joining.add_client() }
 }
 
@@ -160,6 +175,7 @@ impl Joining {
     fn certify(&self, machine: Option<&Machine>) -> Result<Progress, Failure> {
         let progress =
             self.certified_by_token().cloned().map_or_else(|| self.apply(machine), Ok)?;
+        self.installation.complete()?;
         if progress.stage == Stage::Certified {
             Applicant::finish(&self.tls)?;
         }
@@ -168,13 +184,19 @@ impl Joining {
 
     /// The keys are on disk before the request, so a repeat costs no further use of the invitation.
     fn apply(&self, machine: Option<&Machine>) -> Result<Progress, Failure> {
-        self.layout.create_tls(&self.tls)?;
+        files::create_directory(&self.tls, 0o700)?;
         let applicant = Applicant::open(&self.tls, self.token.kind)?;
-        let application = machine.map(Machine::application);
+        let application = machine.map(|machine| NewMachine {
+            data_directory: machine.identity().map(|it| format!("{:x}", it.directory)),
+            ..machine.application()
+        });
         let enrolled = match enrol(&self.token, applicant.requests(), application.clone()) {
             Ok(enrolled) => enrolled,
             Err(error) => return self.refused(error),
         };
+        // Only now, so that a refused join installs nothing.
+        self.installation.complete()?;
+        self.layout.create_tls(&self.tls)?;
         let mut progress = self.progress(&enrolled, machine);
         progress.save(&self.layout, Stage::Claimed)?;
         applicant.install(&enrolled, application.as_ref())?;
@@ -208,12 +230,17 @@ impl Joining {
         if failure.code() != UNAVAILABLE && !self.new_directories.is_empty() {
             Applicant::finish(&self.tls)?;
             // A directory stays if another program has put a file into it.
-            let _ = self.new_directories.iter().try_for_each(fs::remove_dir);
+            for directory in &self.new_directories {
+                files::remove_if_empty(directory);
+            }
         }
         // Without an answer, the cluster may have revoked the present certificates.
         let may_start = |it: &&Progress| it.machine.is_some() && failure.code() != UNAVAILABLE;
         let Some(earlier) = self.certified().filter(may_start) else { return Err(failure) };
         let name = &earlier.name;
+        if standing::is_revoked(&self.layout, name, &self.token.addresses) {
+            return Err(failure);
+        }
         print_err(&format!(
             "warning: {name} has joined before, and keeps its certificates: {failure}"
         ));
@@ -227,21 +254,16 @@ fn check_earlier(
     cluster_id: &str,
     is_machine: bool,
 ) -> Result<(), Failure> {
-    let path = Progress::path(layout);
     if earlier.cluster_id.as_deref() != Some(cluster_id) {
-        return Err(layout::other_cluster(&path));
+        return Err(layout::other_cluster(&Progress::path(layout)));
     }
-    let (role, hint) = match (earlier.machine.is_some(), is_machine) {
-        (true, false) => ("a machine", "add --dir DIR to keep a client beside it".to_owned()),
-        (false, true) => {
-            let files = [path, layout.nbdctl_file(), layout.client_tls()];
-            let files = files.map(|file| file.display().to_string()).join(", ");
-            ("a client", format!("move these away, and repeat the command: {files}"))
-        }
+    let (role, other_way) = match (earlier.machine.is_some(), is_machine) {
+        (true, false) => ("a machine", ", or add --dir DIR to keep a client beside it"),
+        (false, true) => ("a client", ""),
         _ => return Ok(()),
     };
     let message = format!("{} is already {role} of cluster {}", earlier.name, earlier.cluster);
-    Err(Failure::new(CONFLICT, message).hint(hint))
+    Err(Failure::new(CONFLICT, message).hint(format!("run `nbdctl leave` first{other_way}")))
 }
 
 /// The token without white space. A shell splits a token that a mail program has wrapped.

@@ -22,21 +22,20 @@ pub(super) struct Layout {
     pub(super) config: PathBuf,
     /// Has the certificates, and by default the data.
     pub(super) state: PathBuf,
-    /// Set if systemd runs the services.
-    pub(super) account: Option<Account>,
+    uses_systemd: bool,
 }
 
 impl Layout {
     pub(super) fn of_machine(dir: Option<&Path>) -> Result<Self, Failure> {
         if let Some(dir) = dir {
             let dir = plain_path(dir)?;
-            return Ok(Self { config: dir.clone(), state: dir, account: None });
+            return Ok(Self { config: dir.clone(), state: dir, uses_systemd: false });
         }
-        let account = Some(systemd::account()?);
+        systemd::check_usable()?;
         Ok(Self {
             config: "/etc/cinderblock".into(),
             state: "/var/lib/cinderblock".into(),
-            account,
+            uses_systemd: true,
         })
     }
 
@@ -48,7 +47,12 @@ impl Layout {
     }
 
     pub(super) const fn uses_systemd(&self) -> bool {
-        self.account.is_some()
+        self.uses_systemd
+    }
+
+    /// The user of the services, if systemd runs them. Fails while that user does not exist.
+    pub(super) fn account(&self) -> anyhow::Result<Option<Account>> {
+        self.uses_systemd.then(systemd::account).transpose()
     }
 
     pub(super) fn tls(&self) -> PathBuf {
@@ -63,6 +67,19 @@ impl Layout {
         self.config.join("nbdctl.toml")
     }
 
+    pub(super) fn token_file(&self) -> PathBuf {
+        self.config.join("nbdctl.token")
+    }
+
+    /// Where `service` keeps its small state. With systemd, its unit chooses the same place.
+    pub(super) fn service_state(&self, service: &str) -> PathBuf {
+        if self.uses_systemd {
+            self.state.with_file_name(format!("cinderblock-{service}"))
+        } else {
+            self.state.join("state").join(service)
+        }
+    }
+
     pub(super) fn env_file(&self, name: &str) -> PathBuf {
         self.config.join(format!("{name}.env"))
     }
@@ -75,7 +92,7 @@ impl Layout {
         match directory.try_lock() {
             Ok(()) => Ok(directory),
             Err(TryLockError::WouldBlock) => {
-                let message = format!("another `nbdctl init` or `nbdctl join` runs in {path}");
+                let message = format!("another `nbdctl init`, `join` or `leave` runs in {path}");
                 Err(Failure::new(CONFLICT, message).hint("stop it, and repeat this command"))
             }
             Err(TryLockError::Error(error)) => {
@@ -87,7 +104,7 @@ impl Layout {
     /// Creates a directory for certificates. The CA gives its owner to all files in it.
     pub(super) fn create_tls(&self, path: &Path) -> anyhow::Result<()> {
         files::create_directory(path, 0o700)?;
-        let Some(Account { user, group }) = self.account else { return Ok(()) };
+        let Some(Account { user, group }) = self.account()? else { return Ok(()) };
         chown(path, Some(user), Some(group))
             .with_context(|| format!("cannot set the owner of {}", path.display()))
     }
@@ -107,7 +124,8 @@ pub(super) fn other_cluster(path: &Path) -> Failure {
     let message =
         format!("{} belongs to another cluster, or to a setup with files", path.display());
     Failure::new(CONFLICT, message)
-        .hint("move the files of that setup away, or choose another place with --dir or --data-dir")
+        .hint("`nbdctl leave` undoes an earlier `init` or `join`")
+        .hint("or move that setup away, or choose another place with --dir or --data-dir")
 }
 
 /// Makes a path absolute, and refuses the characters that units and their variables interpret.

@@ -13,6 +13,7 @@ use nbd_store::Identity;
 use serde::{Deserialize, Serialize};
 
 use super::address::{self, with_port};
+use super::files::Account;
 use super::layout::{self, Layout};
 use super::settings;
 use crate::commands::up::check_ports;
@@ -231,7 +232,15 @@ impl Machine {
             nbd: self.address(self.nbd),
             api: self.address(self.api),
             level_max: nbd_service::format_level_max().get(),
+            data_directory: None,
         }
+    }
+
+    /// `None` unless the data directory is that of a node.
+    pub(super) fn identity(&self) -> Option<Identity> {
+        // Opening would create a missing directory.
+        let disk = self.data_dir.is_dir().then(|| FileDisk::open(&self.data_dir))?;
+        Identity::peek(&disk.ok()?).ok()?
     }
 
     fn check_input(&self, layout: &Layout, contacts: &[String]) -> Result<(), Failure> {
@@ -248,7 +257,9 @@ impl Machine {
             return Err(Failure::usage("the data needs a directory of its own")
                 .hint(format!("use --data-dir {}", own.display())));
         }
-        if let Some(closed) = layout.account.and_then(|account| account.barrier(data)) {
+        // The user of the services may not exist yet.
+        let account = layout.account().unwrap_or(Some(Account::STRANGER));
+        if let Some(closed) = account.and_then(|account| account.barrier(data)) {
             let closed = closed.display();
             return Err(Failure::usage(format!("the user of the services cannot enter {closed}"))
                 .hint(format!("choose another --data-dir, or run `chmod o+x {closed}`")));
@@ -328,11 +339,10 @@ impl Machine {
 
     /// Fails if `map` says that the node of the data directory has left the cluster.
     pub(super) fn check_not_removed(&self, map: &ClusterMap) -> Result<(), Failure> {
-        let identity =
-            FileDisk::open(&self.data_dir).ok().and_then(|disk| Identity::peek(&disk).ok()?);
-        if identity.is_some_and(|own| map.removed.iter().any(|it| it.1 == own.directory)) {
+        if self.identity().is_some_and(|own| map.removed.iter().any(|it| it.1 == own.directory)) {
             let message = format!("{} has the data of a removed node", self.data_dir.display());
-            return Err(Failure::new(CONFLICT, message).hint("give --data-dir an empty directory"));
+            return Err(Failure::new(CONFLICT, message)
+                .hint("empty that directory, or give --data-dir an empty one"));
         }
         Ok(())
     }

@@ -1,9 +1,11 @@
 //! `setup.toml`: what this machine has joined, and how far the setup has come. It has no secret.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use nbd_map::Join;
+use nbd_service::HostPort;
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
@@ -12,6 +14,9 @@ use super::{files, settings};
 use crate::failure::{CONFLICT, Failure};
 
 const HEADER: &str = "# `nbdctl init` and `nbdctl join` record their work here. Do not edit.\n";
+
+/// Takes the place of `setup.toml` while `nbdctl leave` works.
+const LEAVING_FILE: &str = "leaving.toml";
 
 /// The last finished step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -50,12 +55,13 @@ impl Progress {
 
     /// Returns `None` for a new machine. Fails if it has the files of another kind of setup.
     pub(super) fn load(layout: &Layout) -> Result<Option<Self>, Failure> {
-        let path = Self::path(layout);
-        let Some(text) = files::read(&path)? else {
+        if Self::leaving(layout)?.is_some() {
+            return Err(Failure::new(CONFLICT, "this machine has begun to leave its cluster")
+                .hint("repeat `nbdctl leave`, and then this command"));
+        }
+        let Some(mut progress) = Self::read(&Self::path(layout))? else {
             return layout.refuse_other_setup().map(|()| None);
         };
-        let mut progress: Self =
-            toml::from_str(&text).with_context(|| format!("{} is damaged", path.display()))?;
         // The operator may have moved the data since.
         if progress.stage >= Stage::Configured
             && let Some(machine) = &mut progress.machine
@@ -78,6 +84,40 @@ impl Progress {
 
     pub(super) fn save(&mut self, layout: &Layout, stage: Stage) -> anyhow::Result<()> {
         self.stage = stage;
-        files::write(&Self::path(layout), &format!("{HEADER}{}", toml::to_string(&*self)?), 0o640)
+        self.write(&Self::path(layout))
+    }
+
+    /// The setup that an interrupted `nbdctl leave` has begun to undo.
+    pub(super) fn leaving(layout: &Layout) -> anyhow::Result<Option<Self>> {
+        Self::read(&layout.config.join(LEAVING_FILE))
+    }
+
+    /// After this, the machine cannot start any more, and only `nbdctl leave` continues.
+    pub(super) fn begin_leaving(&self, layout: &Layout) -> anyhow::Result<()> {
+        self.write(&layout.config.join(LEAVING_FILE))?;
+        files::remove(&Self::path(layout))
+    }
+
+    pub(super) fn finish_leaving(layout: &Layout) -> anyhow::Result<()> {
+        files::remove(&layout.config.join(LEAVING_FILE))
+    }
+
+    /// How to ask the recorded nodes, and those at the `further` addresses, for the map.
+    pub(super) fn join(&self, further: &[String]) -> anyhow::Result<Join> {
+        let addresses = self.nodes.iter().chain(further).map(|address| address.parse::<HostPort>());
+        Ok(Join {
+            addresses: addresses.collect::<Result<_, _>>()?,
+            name: Some(self.cluster.parse()?),
+            id: self.cluster_id.as_deref().map(str::parse).transpose()?,
+        })
+    }
+
+    fn read(path: &Path) -> anyhow::Result<Option<Self>> {
+        let parsed = files::read(path)?.map(|text| toml::from_str(&text)).transpose();
+        parsed.with_context(|| format!("{} is damaged", path.display()))
+    }
+
+    fn write(&self, path: &Path) -> anyhow::Result<()> {
+        files::write(path, &format!("{HEADER}{}", toml::to_string(self)?), 0o640)
     }
 }

@@ -49,7 +49,7 @@ pub(super) fn write_services(
         systemd::configure_machine(layout, machine)?;
     } else {
         let state = |service: &str| {
-            let path = layout.state.join("state").join(service);
+            let path = layout.service_state(service);
             files::create_directory(&path, 0o700).map(|()| text(&path))
         };
         control.push(("NBD_CONTROL_STATE_DIR", state("control")?));
@@ -90,7 +90,7 @@ pub(super) fn write_access(
     table.insert("nbd".to_owned(), nbd.into());
     table.insert("tls".to_owned(), text(&tls).into());
     if let Some(token) = enrolled.and_then(|it| it.token.as_ref()) {
-        let path = layout.config.join("nbdctl.token");
+        let path = layout.token_file();
         // The units for backups and mirrors read it through their group.
         let mode = if layout.uses_systemd() { 0o640 } else { 0o600 };
         files::write(&path, &format!("{}\n", token.0), mode)?;
@@ -101,6 +101,26 @@ pub(super) fn write_access(
         systemd::configure_clients(&docker)?;
     }
     files::write(&layout.nbdctl_file(), &toml::to_string(&table)?, 0o640)
+}
+
+/// Undoes [`write_services`] and [`write_access`], and deletes the state of the services. The
+/// operator's other files stay, such as the keys of backups and of encrypted volumes.
+pub(super) fn remove(layout: &Layout, machine: Option<&Machine>) -> Result<()> {
+    if let Some(machine) = machine {
+        for name in ["join", "lb", "control", &machine.name] {
+            files::remove(&layout.env_file(name))?;
+        }
+        for service in ["lb", "control"] {
+            files::remove_tree(&layout.service_state(service))?;
+        }
+    }
+    if layout.uses_systemd() {
+        systemd::remove_drop_ins(machine)?;
+    } else if machine.is_some() {
+        files::remove_if_empty(&layout.state.join("state"));
+    }
+    files::remove(&layout.token_file())?;
+    files::remove(&layout.nbdctl_file())
 }
 
 /// The variables of `join.env` and of the files `names`. The last value of a variable counts.

@@ -1,7 +1,8 @@
-//! Adapts the units of the package to this machine, and starts them.
+//! Adapts the units to this machine, and starts and stops them.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,32 +13,69 @@ use super::layout::Layout;
 use super::machine::Machine;
 use crate::failure::Failure;
 
-const USER: &str = "cinderblock";
+pub(super) const USER: &str = "cinderblock";
+
+const UNITS: &str = "/etc/systemd/system";
+
+/// Where `systemctl enable` links the units.
+const WANTS: [&str; 2] = ["multi-user.target.wants", "timers.target.wants"];
+
+/// The name sorts before `override.conf`, so `systemctl edit` has the last word.
+const DROP_IN: &str = "10-setup.conf";
 
 pub(crate) fn is_running() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
-/// The account of the services. Fails unless this process can start their units.
-pub(super) fn account() -> Result<Account, Failure> {
-    let refusal = |problem: &str, remedy: &str| {
-        Failure::usage(problem).hint(format!("{remedy}add --dir DIR to keep all files there"))
-    };
+/// Fails unless this process can start and stop units.
+pub(super) fn check_usable() -> Result<(), Failure> {
     if !is_running() {
         return Err(refusal("systemd does not run on this machine", ""));
     }
     if !rustix::process::geteuid().is_root() {
         return Err(refusal("only root can set up the services", "use sudo, or "));
     }
-    let find = || -> Result<Account> {
-        run("systemctl", &["cat", "nbd-lb.service"])?;
-        fs::metadata("/etc/cinderblock")?;
-        // A static program cannot load the system's name services.
-        let (user, group) = (run("id", &["-u", USER])?, run("id", &["-g", USER])?);
-        Ok(Account { user: user.parse()?, group: group.parse()? })
-    };
-    let problem = "the units, the user cinderblock or /etc/cinderblock are missing";
-    find().map_err(|_| refusal(problem, "install the package, or "))
+    Ok(())
+}
+
+/// `remedy` precedes the advice to do without systemd.
+pub(super) fn refusal(problem: &str, remedy: &str) -> Failure {
+    Failure::usage(problem).hint(format!("{remedy}add --dir DIR to keep all files there"))
+}
+
+/// The account of the services.
+pub(super) fn account() -> Result<Account> {
+    // A static program cannot load the system's name services.
+    let (user, group) = (run("id", &["-u", USER])?, run("id", &["-g", USER])?);
+    Ok(Account { user: user.parse()?, group: group.parse()? })
+}
+
+pub(super) fn has_units() -> Result<bool> {
+    let state = run("systemctl", &["show", "--value", "--property=LoadState", "nbd-lb.service"])?;
+    Ok(state != "not-found")
+}
+
+/// The full names of the units that begin with `nbd-`, and that run, have failed or are enabled.
+pub(super) fn used_units() -> Result<BTreeSet<String>> {
+    let listed = run("systemctl", &["list-units", "--plain", "--no-legend", "--full", "nbd-*"])?;
+    let started = listed.lines().filter_map(|line| line.split_whitespace().next());
+    let enabled = WANTS.iter().flat_map(|wants| files::names_in(&Path::new(UNITS).join(wants)));
+    Ok(started.map(str::to_owned).chain(enabled).filter(|it| it.starts_with("nbd-")).collect())
+}
+
+/// Stops the unit with this full name, and keeps it from starting at boot.
+pub(super) fn disable(unit: &str) -> Result<()> {
+    // `systemctl disable` needs the unit's file, which the removal of a package deletes.
+    for wants in WANTS {
+        files::remove(&Path::new(UNITS).join(wants).join(unit))?;
+    }
+    let state = run("systemctl", &["show", "--value", "--property=ActiveState", unit])?;
+    if !matches!(state.as_str(), "inactive" | "failed") {
+        run("systemctl", &["stop", unit])?;
+    }
+    // This fails for a unit that has not failed, because systemd has then forgotten it.
+    let _ = run("systemctl", &["reset-failed", unit]);
+    Ok(())
 }
 
 pub(super) fn units(machine: &Machine) -> [String; 3] {
@@ -74,6 +112,17 @@ pub(super) fn configure_clients(docker: &[(&str, String)]) -> Result<()> {
     write_drop_in("nbd-docker", &lines.collect::<String>())
 }
 
+/// Undoes [`configure_machine`] and [`configure_clients`].
+pub(super) fn remove_drop_ins(machine: Option<&Machine>) -> Result<()> {
+    let others = ["nbd-lb-takeover", "nbd-balance", "nbd-backup", "nbd-docker"].map(str::to_owned);
+    for unit in machine.into_iter().flat_map(units).chain(others) {
+        let directory = drop_ins_of(&unit);
+        files::remove(&directory.join(DROP_IN))?;
+        files::remove_if_empty(&directory);
+    }
+    systemctl(&["daemon-reload"], &[])
+}
+
 /// Starts the units now, and at each boot.
 pub(crate) fn enable(units: &[String]) -> Result<()> {
     systemctl(&["daemon-reload"], &[])?;
@@ -103,15 +152,18 @@ fn data_access(path: &Path) -> String {
     )
 }
 
-/// The name sorts before `override.conf`, so `systemctl edit` has the last word.
-fn write_drop_in(unit: &str, lines: &str) -> Result<()> {
-    let directory = Path::new("/etc/systemd/system").join(format!("{unit}.service.d"));
-    files::create_directory(&directory, 0o755)?;
-    let text = format!("# `nbdctl init` or `nbdctl join` wrote this file.\n[Service]\n{lines}");
-    files::write(&directory.join("10-setup.conf"), &text, 0o644)
+fn drop_ins_of(unit: &str) -> PathBuf {
+    Path::new(UNITS).join(format!("{unit}.service.d"))
 }
 
-fn run(program: &str, words: &[&str]) -> Result<String> {
+fn write_drop_in(unit: &str, lines: &str) -> Result<()> {
+    let directory = drop_ins_of(unit);
+    files::create_directory(&directory, 0o755)?;
+    let text = format!("# `nbdctl init` or `nbdctl join` wrote this file.\n[Service]\n{lines}");
+    files::write(&directory.join(DROP_IN), &text, 0o644)
+}
+
+pub(super) fn run(program: &str, words: &[&str]) -> Result<String> {
     let failed = || format!("`{program} {}` failed", words.join(" "));
     let output = Command::new(program).args(words).output().with_context(failed)?;
     ensure!(output.status.success(), "{}: {}", failed(), String::from_utf8_lossy(&output.stderr));

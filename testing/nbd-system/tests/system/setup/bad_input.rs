@@ -10,7 +10,7 @@ use super::support::{Machine, Member as _};
 use crate::up::support::fails;
 
 #[track_caller]
-fn refuses(command: &mut Command, code: i32, words: &str) {
+pub(super) fn refuses(command: &mut Command, code: i32, words: &str) {
     let (found, errors) = fails(command);
     assert!(found == code && errors.contains(words), "exit code {found}: {errors}");
 }
