@@ -72,6 +72,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         name: machine.name.clone(),
         nodes: Vec::new(),
         machine: Some(machine.clone()),
+        may_delete_data: false,
     };
     progress.save(&layout, stage)?;
     if stage < Stage::Certified {

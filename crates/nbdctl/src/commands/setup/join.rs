@@ -216,6 +216,7 @@ impl Joining {
             name: enrolled.name.clone(),
             nodes: nodes.filter(|address| !own.contains(address)).cloned().collect(),
             machine: machine.cloned(),
+            may_delete_data: false,
         }
     }
 

@@ -72,10 +72,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     if begun.is_none() {
         check_unused(&layout, machine)?;
         advice = check_unneeded(&layout, &progress, args.force, doomed.is_some())?;
+    } else if doomed.is_some() && !progress.may_delete_data && !args.force {
+        return Err(Failure::new(CONFLICT, "the interrupted command was to keep the data")
+            .hint("repeat it without --delete-data; if the cluster needs no data, add --force"));
     }
     confirm(&question(&progress, doomed), args.yes)?;
 
-    progress.begin_leaving(&layout)?;
+    Progress { may_delete_data: doomed.is_some(), ..progress.clone() }.begin_leaving(&layout)?;
     if layout.uses_systemd() {
         disable_units()?;
     }

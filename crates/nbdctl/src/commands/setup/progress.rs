@@ -46,6 +46,10 @@ pub(super) struct Progress {
     pub(super) nodes: Vec<String>,
     /// `None` for a client.
     pub(super) machine: Option<Machine>,
+    /// Whether `nbdctl leave` has found that the data may go. Without its keys, a repeated command
+    /// cannot ask the cluster again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) may_delete_data: bool,
 }
 
 impl Progress {

@@ -86,6 +86,13 @@ fn a_revoked_machine_keeps_its_data() {
     b.stop();
     a.run(&["ca", "revoke", "b"]);
     refuses(&mut leave(&b, &["--delete-data"]), 3, "may still need its data");
+
+    // No command can delete this as a file, so the first one stops halfway.
+    let obstacle = b.dir.join("nbdctl.token");
+    fs::create_dir(&obstacle).unwrap();
+    assert!(!leave(&b, &[]).output().unwrap().status.success());
+    fs::remove_dir(obstacle).unwrap();
+    refuses(&mut leave(&b, &["--delete-data"]), 3, "was to keep the data");
     leaves(&b, &[]);
     assert!(b.dir.join("b/identity").exists());
 }
