@@ -9,6 +9,9 @@ use nbd_attach::{Device, SYS_BLOCK};
 use crate::disk::Disk;
 use crate::{Error, FileSystem, format};
 
+/// The end of the first sector of an MBR, and of the one that protects a GPT.
+const TABLE_SIGNATURE: [u8; 2] = [0x55, 0xaa];
+
 /// Mounts `device` or one of its partitions at `path`. A writable device replays its journal.
 ///
 /// # Errors
@@ -39,9 +42,11 @@ pub fn mount(
 fn choose(device: Device, wanted: Option<u8>) -> Result<Disk, Error> {
     let (whole, name) = (Disk::lock(device.to_string())?, device.name());
     let mut partitions = Vec::new();
-    for number in 1..=u8::MAX {
-        if Path::new(SYS_BLOCK).join(format!("{name}/{name}p{number}")).exists() {
-            partitions.push((number, Disk::lock(format!("{device}p{number}"))?));
+    if !is_one_file_system(&whole)? {
+        for number in 1..=u8::MAX {
+            if Path::new(SYS_BLOCK).join(format!("{name}/{name}p{number}")).exists() {
+                partitions.push((number, Disk::lock(format!("{device}p{number}"))?));
+            }
         }
     }
     let list: Vec<_> = partitions.iter().map(|(number, disk)| describe(*number, disk)).collect();
@@ -56,6 +61,12 @@ fn choose(device: Device, wanted: Option<u8>) -> Result<Disk, Error> {
         Some((_, disk)) if partitions.is_empty() => Ok(disk),
         _ => Err(Error::UnclearPartition(list.join(", "))),
     }
+}
+
+/// The kernel knows old partition tables without a signature, and takes one XFS superblock in 256
+/// for such a table. A real table can also lie over the superblock of a former file system.
+fn is_one_file_system(whole: &Disk) -> Result<bool, Error> {
+    Ok(file_system(whole).is_some() && whole.read(0)?[510..512] != TABLE_SIGNATURE)
 }
 
 /// An extended partition is too small to be read. `mount` reports each other error.

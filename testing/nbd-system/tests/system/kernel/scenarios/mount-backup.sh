@@ -21,8 +21,22 @@ for kind in ext4 xfs; do
     nbdctl umount /mnt/live
 done
 
-step "partitions, without the cluster"
-truncate -s 33M disk
+step "a first sector that the kernel mistakes for a partition table"
+mkdir -p tree/whole
+mkfs.ext4 -q -F -d tree plain 16M
+# The format POWERTEC has only a checksum of 8 bits, which the superblock of XFS matches by chance.
+python3 -S -c 'import struct
+sector = (2 * struct.pack("<8xII12x", 2048, 2048)).ljust(511, b"\0")
+open("plain", "r+b").write(sector + bytes([(sum(sector) + 0x2A) % 256]))'
+nbdctl volume create plain --size 16MiB
+nbdcopy --destination-is-zero plain "nbd://$SERVER0/plain"
+nbdctl backup repo plain
+nbdctl repo mount repo plain /mnt/old
+[ -d /mnt/old/whole ]
+nbdctl umount /mnt/old
+
+step "partitions over a former file system, without the cluster"
+mkfs.ext4 -q -F disk 33M
 python3 -S -c 'import struct
 entries = b"".join(struct.pack("<4xB3xII", 0x83, start, 32768) for start in (2048, 34816))
 open("disk", "r+b").write(bytes(446) + entries + bytes(32) + b"\x55\xaa")'
