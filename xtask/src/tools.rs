@@ -60,7 +60,7 @@ const TOOLS: [Tool; 23] = [
 const PYTHON: Tool = tool("python3", "python3-venv");
 
 /// The further programs of the long tier.
-const LONG: [Tool; 8] = [
+const LONG: [Tool; 9] = [
     PYTHON,
     // For the web console.
     tool("chromium", "chromium"),
@@ -71,6 +71,7 @@ const LONG: [Tool; 8] = [
     tool("bwrap", "bubblewrap"),
     // Kills a command at a chosen write.
     tool("strace", "strace"),
+    tool("faketime", "faketime"),
     // Receives notifications by mail.
     tool("/usr/lib/python3/dist-packages/aiosmtpd", "python3-aiosmtpd"),
 ];

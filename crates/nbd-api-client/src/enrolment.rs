@@ -26,7 +26,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Twice the time for which a control API waits for shard 0 by default.
 const ENROL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// New certificates begin an hour early. A clock that is later refuses them.
+/// The certificates of earlier releases begin an hour early. A clock that is later refuses them.
 const LATE_SECONDS_MAX: i64 = 3500;
 
 /// Why a join has failed. Each text names the cause and the remedy, and holds no secret.

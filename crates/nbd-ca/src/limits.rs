@@ -1,6 +1,6 @@
 //! Limits of the CA, with their reasons.
 
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 
 pub(crate) const DAY: SignedDuration = SignedDuration::from_hours(24);
 
@@ -10,8 +10,9 @@ pub const DAYS_DEFAULT: u16 = 400;
 /// Days for which the CA is valid: 20 years. No certificate lasts longer than its CA.
 pub const DAYS_MAX: u16 = 7305;
 
-/// A certificate starts this much before its creation, for machines whose clocks are late.
-pub(crate) const BACKDATING_MAX: SignedDuration = SignedDuration::from_hours(1);
+/// The start of each CA and of its revocation lists: the year 2000. A start protects nothing, and
+/// qemu refuses a CA that a wrong clock has dated in the future.
+pub(crate) const CA_START: Timestamp = Timestamp::constant(946_684_800, 0);
 
 /// Longest common name of a certificate (RFC 5280, `ub-common-name`).
 pub(crate) const NAME_BYTES_MAX: usize = 64;

@@ -12,7 +12,7 @@ use rcgen::{
 use time::OffsetDateTime;
 
 use crate::files::{self, Content};
-use crate::limits::{BACKDATING_MAX, DAYS_MAX};
+use crate::limits::{CA_START, DAYS_MAX};
 use crate::record::{Ca, Holder, Issued, Record};
 use crate::validity::now;
 use crate::{Digest, Error, Role, Validity};
@@ -40,7 +40,7 @@ impl Signer {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(serial_number(new_serial()));
-        params.not_before = date(validity.not_before)?;
+        params.not_before = date(CA_START)?;
         params.not_after = date(validity.not_after)?;
         let certificate = params.self_signed(&key).map_err(Error::signing)?.pem();
         let ca = Ca { id, not_after: validity.not_after, certificate };
@@ -149,7 +149,7 @@ impl Signer {
             });
         }
         let params = CertificateRevocationListParams {
-            this_update: date(now().min(self.ca.not_after) - BACKDATING_MAX)?,
+            this_update: date(CA_START)?,
             // Nothing renews the list on a schedule, so it must last as long as the CA.
             next_update: date(self.ca.not_after)?,
             crl_number: record.crl_number.into(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
-use crate::limits::{BACKDATING_MAX, DAY, DAYS_DEFAULT, DAYS_MAX};
+use crate::limits::{DAY, DAYS_DEFAULT, DAYS_MAX};
 
 /// Start and end of a certificate. Certificates store whole seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,11 +32,11 @@ impl Validity {
         Self::starting(now() - DAY * 2, DAY)
     }
 
-    /// A short certificate is backdated less, because processes renew by the share of the time
-    /// that has passed.
+    /// A certificate begins a tenth of its lifetime early, in case this clock is ahead. It cannot
+    /// begin much earlier, because processes renew by the share of the time that has passed.
     pub(crate) fn starting(start: Timestamp, lifetime: SignedDuration) -> Self {
         let lifetime = lifetime.min(DAY * i32::from(DAYS_MAX));
-        let backdating = SignedDuration::from_secs(lifetime.as_secs() / 10).min(BACKDATING_MAX);
+        let backdating = SignedDuration::from_secs(lifetime.as_secs() / 10);
         Self { not_before: start - backdating, not_after: start + lifetime }
     }
 }

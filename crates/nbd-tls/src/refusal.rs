@@ -100,7 +100,10 @@ impl fmt::Display for Reason {
             Self::Expired => {
                 "the certificate has expired; use `nbdctl invite` or `nbdctl ca renew`"
             }
-            Self::NotYetValid => "the certificate is not valid yet; check the clocks",
+            Self::NotYetValid => {
+                "the certificate is not valid yet; check the clocks, and if they are right, use \
+                 `nbdctl ca renew`"
+            }
             Self::Revoked => "the certificate is revoked; use `nbdctl invite` or `nbdctl ca issue`",
             Self::NoCertificate => {
                 "no certificate was presented; use `nbdctl invite` or `nbdctl ca issue`"
@@ -140,6 +143,14 @@ impl Refusal {
                 presented,
             }) => {
                 Self::with_detail(Reason::WrongName, &missing_name(&expected.to_str(), presented))
+            }
+            Error::InvalidCertificate(CertificateError::NotValidYetContext {
+                time,
+                not_before,
+            }) => {
+                let minutes = not_before.as_secs().saturating_sub(time.as_secs()).div_ceil(60);
+                let detail = format!("it begins in {minutes} min by this clock");
+                Self::with_detail(Reason::NotYetValid, &detail)
             }
             Error::InvalidCertificate(defect) => match Reason::of_certificate(defect) {
                 reason @ (Reason::WrongName | Reason::BadCertificate) => {

@@ -107,10 +107,12 @@ impl Bundle {
         name: &str,
         directory: &BTreeMap<String, String>,
     ) {
-        let start = |pem: &str| nbd_tls::Certificate::from_pem(pem).map(|it| it.not_before);
-        let delivered = start(text(directory, files::key_and_certificate(role).1));
-        let own = start(text(&self.files, &certificate_file(name)));
-        if delivered.filter(|time| *time <= SystemTime::now()) > own {
+        let parse = nbd_tls::Certificate::from_pem;
+        let delivered = parse(text(directory, files::key_and_certificate(role).1));
+        let delivered = delivered.filter(|it| it.not_before <= SystemTime::now());
+        let own = parse(text(&self.files, &certificate_file(name)));
+        // The starts cannot be compared, because releases differ in how early they set them.
+        if delivered.map(|it| it.not_after) > own.map(|it| it.not_after) {
             self.files.remove(&key_file(name));
         }
     }
@@ -265,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_certificate_is_renewed_once_and_before_health_warns() {
-        for (days, is_due) in [(0, false), (266, false), (267, true), (900, true), (-2, true)] {
+        for (days, is_due) in [(0, false), (253, false), (254, true), (900, true), (-41, true)] {
             let mut bundle = bundle_aged(days);
             assert_eq!([provide(&mut bundle), provide(&mut bundle)], [is_due, false], "{days}");
         }

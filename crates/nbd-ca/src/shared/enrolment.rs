@@ -11,7 +11,7 @@ use rcgen::PublicKey;
 use super::invitations::Invited;
 use super::machines::holder_name;
 use super::{AccessRecord, MACHINE_ROLES, check_machine};
-use crate::limits::{BACKDATING_MAX, SHARED_BYTES_MAX};
+use crate::limits::SHARED_BYTES_MAX;
 use crate::record::{Enrolment, Holder};
 use crate::renewal::parse_request;
 use crate::signer::{Signer, key_digest};
@@ -173,7 +173,7 @@ impl AccessRecord {
                 holder,
                 key,
                 issued,
-                issued.issued_at - BACKDATING_MAX,
+                Validity::starting(issued.issued_at, holder.lifetime()).not_before,
             )
         };
         holders.iter().zip(keys).map(sign).collect()

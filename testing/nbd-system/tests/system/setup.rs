@@ -2,6 +2,7 @@
 
 mod access;
 mod bad_input;
+mod clock;
 mod console;
 mod earlier_words;
 mod enrolment;
@@ -17,3 +18,4 @@ pub(crate) mod support;
 mod surroundings;
 pub(crate) mod traffic;
 mod upgrade;
+mod years;

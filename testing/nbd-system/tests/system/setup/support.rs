@@ -9,6 +9,7 @@ use nbd_testkit::process::{GroupGuard, Signal, send_signal};
 use nbd_testkit::{free_port, nbdctl, nbdctl_at, wait_until};
 use serde_json::Value;
 
+use super::clock;
 use crate::up::support::{exits, is_alive, wait};
 
 /// Begins the last line of the summary.
@@ -36,6 +37,7 @@ pub(crate) trait Member {
     fn nbdctl(&self, arguments: &[&str]) -> Command {
         let mut command = self.program().map_or_else(nbdctl, nbdctl_at);
         command.arg("--config").arg(self.dir().join("nbdctl.toml")).args(arguments);
+        clock::follow(&mut command, self.dir());
         command
     }
 
@@ -54,6 +56,11 @@ pub(crate) trait Member {
     #[track_caller]
     fn invite(&self, arguments: &[&str]) -> String {
         self.json(&[&["invite"], arguments].concat())["token"].as_str().unwrap().to_owned()
+    }
+
+    /// Whether the command succeeds.
+    fn can(&self, arguments: &[&str]) -> bool {
+        self.nbdctl(arguments).output().unwrap().status.success()
     }
 
     /// Waits until shard 0 is healthy, and has three voters.
@@ -135,6 +142,7 @@ impl Machine {
         let mut command = self.program().map_or_else(nbdctl, nbdctl_at);
         command.args(arguments).arg("--dir").arg(&self.dir).envs(SMALL_NODE);
         command.envs(self.variables.iter().copied());
+        clock::follow(&mut command, &self.dir);
         command.args(["--node", &self.name, "--advertise=127.0.0.1"]);
         let flags = ["nbd", "api", "http", "nbd-port", "grpc-port", "http-port"];
         let ports = [self.nbd, self.api].into_iter().chain(self.other_ports);
@@ -251,7 +259,9 @@ impl Client {
     #[track_caller]
     pub(crate) fn join(root: &Path, name: &str, token: &str) -> Self {
         let dir = root.join(name);
-        exits(nbdctl().args(["join", token, "--dir"]).arg(&dir), 0);
+        let mut command = nbdctl();
+        clock::follow(&mut command, &dir);
+        exits(command.args(["join", token, "--dir"]).arg(&dir), 0);
         Self { dir }
     }
 }

@@ -76,7 +76,7 @@ fn a_client_is_issued_renewed_and_revoked() {
     assert!(renewed.contains(" valid "), "most of its lifetime is left: {renewed}");
     let installed = nbd_tls::Tls::open_client(&site.0.path().join("pki")).unwrap();
     let days = installed.certificate().unwrap().lifetime().as_secs() / 86_400;
-    assert_eq!(days, 10, "a renewal keeps the lifetime");
+    assert_eq!(days, 11, "a renewal keeps the lifetime, which begins a tenth early");
     assert_eq!(site.read("pki/client-key.pem"), site.read("tls/alice/client-key.pem"));
     assert!(site.run("list --all", 0).contains("superseded"));
 
