@@ -8,6 +8,7 @@ use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
 use nbd_access::Project;
+use nbd_tls::names::generation;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{self, Content};
@@ -219,6 +220,19 @@ impl Holder {
 
     pub(crate) fn is_revoked(&self) -> bool {
         self.certificates.last().is_some_and(|newest| newest.revoked_at.is_some())
+    }
+
+    /// The lowest generation that is accepted, which is also that of the next certificate.
+    ///
+    /// A revocation of all certificates raises it to the time of the revocation, in seconds. So it
+    /// also passes the generations that a recovery of shard 0 has lost.
+    pub(crate) fn generation(&self) -> u64 {
+        let after = |issued: &Issued| {
+            let time = u64::try_from(issued.revoked_at?.as_second()).unwrap_or(0);
+            Some(time.max(generation(&issued.serial)) + 1)
+        };
+        let revoked = self.certificates.iter().try_fold(0, |max, it| Some(after(it)?.max(max)));
+        revoked.or_else(|| Some(generation(&self.certificates.last()?.serial))).unwrap_or(0)
     }
 
     /// The lifetime of the newest certificate, which a renewal keeps.

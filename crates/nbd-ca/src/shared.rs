@@ -7,6 +7,7 @@
 //! - `invitations`, `enrolment`: who may join, and the join.
 //! - `machines`: the four holders of a machine.
 //! - `tokens`, `certificates`: bearer tokens; renewal and revocation.
+//! - `revoked_names`: the revocation of certificates that the record lacks.
 //! - `rotation`: the change of the CA.
 //! - `copy`, `merge`: the copy on each machine, and what the cluster takes from it.
 //! - `bundle`: the copy in a Secret of Kubernetes.
@@ -18,6 +19,7 @@ mod enrolment;
 mod invitations;
 mod machines;
 mod merge;
+mod revoked_names;
 mod rotation;
 #[cfg(test)]
 mod tests;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use nbd_tls::names::{self, CA_NAME};
 use nbd_tls::{any_node_dns_name, node_dns_name, service_dns_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
@@ -16,9 +17,6 @@ use crate::limits::{CA_START, DAYS_MAX};
 use crate::record::{Ca, Holder, Issued, Record};
 use crate::validity::now;
 use crate::{Digest, Error, Role, Validity};
-
-/// The common name of each CA begins so.
-pub(crate) const CA_NAME: &str = "Cinderblock CA";
 
 /// A CA with its key.
 pub(crate) struct Signer {
@@ -39,7 +37,7 @@ impl Signer {
         params.distinguished_name = subject("cinderblock", &format!("{CA_NAME} {id}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.serial_number = Some(serial_number(new_serial()));
+        params.serial_number = Some(serial_number(names::serial_number(0, rand::random())));
         params.not_before = date(CA_START)?;
         params.not_after = date(validity.not_after)?;
         let certificate = params.self_signed(&key).map_err(Error::signing)?.pem();
@@ -85,7 +83,7 @@ impl Signer {
             return Err(Error::CaExpired);
         }
         let issued = Issued {
-            serial: format!("{:032x}", new_serial()),
+            serial: new_serial(holder.generation()),
             ca: self.ca.id.clone(),
             issued_at,
             not_after: validity.not_after.min(self.ca.not_after),
@@ -204,10 +202,8 @@ fn subject(organization: &str, name: &str) -> DistinguishedName {
     subject
 }
 
-/// The two highest bits are 01. DER then neither adds nor removes a byte, and all tools print the
-/// same 32 digits.
-fn new_serial() -> u128 {
-    (rand::random::<u128>() >> 2) | (1 << 126)
+pub(crate) fn new_serial(generation: u64) -> String {
+    format!("{:032x}", names::serial_number(generation, rand::random()))
 }
 
 fn serial_of(issued: &Issued) -> Result<SerialNumber, Error> {

@@ -10,11 +10,11 @@ use nbd_api::enrolment::Trust;
 use nbd_planted::{Fault, is_planted};
 use nbd_tls::Unstored;
 use nbd_tls::files::{CA_CERT, CA_CRL};
+use nbd_tls::names::CA_NAME;
 use nbd_tls::pem::blocks;
 
 use crate::Error;
 use crate::files::{self, Content};
-use crate::signer::CA_NAME;
 
 /// One revocation list.
 struct List {

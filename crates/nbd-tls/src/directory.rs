@@ -21,6 +21,7 @@ use crate::distributed::Distributed;
 use crate::files::{Authorities, Files, Owner, revoked_by};
 use crate::limits::{POLL_INTERVAL, SETTLE_TIME};
 use crate::loaded::Loaded;
+use crate::names::RevokedNames;
 use crate::pinned::Servers;
 use crate::stream::Secured;
 use crate::{BoxFuture, Certificate, LoadError, Policy, Reason, pem, verify};
@@ -80,6 +81,7 @@ impl Tls {
             own: None,
             http: None,
             revoked: Arc::default(),
+            revoked_names: Arc::default(),
             revocation_number: 0,
             policy: Policy::default(),
         };
@@ -171,16 +173,16 @@ impl Tls {
 
     #[must_use]
     pub fn is_revoked(&self, certificate: &Certificate) -> bool {
-        self.0.loaded.borrow().is_revoked(&certificate.id)
+        self.0.loaded.borrow().is_revoked(certificate)
     }
 
     /// Ends when `certificate` is revoked. A [`Stream`](crate::Stream) does not need this: it
     /// closes itself.
     #[must_use]
     pub fn revoked(&self, certificate: &Certificate) -> BoxFuture<'static, ()> {
-        let (mut changes, id) = (self.changes(), certificate.id.clone());
+        let (mut changes, certificate) = (self.changes(), certificate.clone());
         Box::pin(async move {
-            while !changes.0.borrow_and_update().is_revoked(&id) {
+            while !changes.0.borrow_and_update().is_revoked(&certificate) {
                 changes.changed().await;
             }
         })
@@ -239,6 +241,12 @@ impl Tls {
         let mut new = Loaded::clone(&self.loaded());
         new.add_revoked(listed);
         self.put_into_effect(new, "revocations of the cluster loaded");
+    }
+
+    pub(crate) fn set_revoked_names(&self, names: RevokedNames) {
+        let _only_reload = self.0.problems.lock();
+        let new = Loaded { revoked_names: Arc::new(names), ..Loaded::clone(&self.loaded()) };
+        self.put_into_effect(new, "revoked names of the cluster loaded");
     }
 
     /// Makes a later revocation close `stream`. Also covers one that came during the handshake.

@@ -6,6 +6,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::Tls;
 use crate::files::Files;
+use crate::names::RevokedNames;
 
 /// What takes the place of files that a process cannot write. The texts are in PEM format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,6 +39,8 @@ pub(crate) struct Distributed {
     store_error: Option<String>,
     /// The last argument of [`Tls::load_revocations`]. Most maps repeat it.
     lists: String,
+    /// The newest map version for [`Tls::load_revoked_names`], and the revision of its record.
+    names_source: (u64, u64),
     hold: Option<Hold>,
 }
 
@@ -49,6 +52,26 @@ impl Tls {
         if distributed.lists != lists {
             self.add_revoked(&lists);
             distributed.lists = lists;
+        }
+    }
+
+    /// Puts the revoked names of the map `version` into effect, unless a newer map came first.
+    /// `read` runs once for each `revision` of the access record.
+    pub fn load_revoked_names(
+        &self,
+        (version, revision): (u64, u64),
+        read: impl FnOnce() -> Option<RevokedNames>,
+    ) {
+        let mut distributed = self.distributed();
+        let (newest, loaded) = distributed.names_source;
+        if version <= newest {
+            return;
+        }
+        distributed.names_source = (version, revision);
+        if revision != loaded
+            && let Some(names) = read()
+        {
+            self.set_revoked_names(names);
         }
     }
 

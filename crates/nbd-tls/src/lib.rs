@@ -14,6 +14,7 @@
 //! - [`files`]: the names of the files, and their parsers.
 //! - [`pem`]: splits PEM files into their blocks.
 //! - `loaded`: decides which changed files take effect.
+//! - [`names`]: revocation by name.
 //! - `expiry`: which certificates end soon.
 //! - `policy`: [`Policy`], from `policy.toml`.
 //! - `identity`: [`Identity`] and [`Role`], from the subject of a certificate.
@@ -34,6 +35,7 @@ mod handshake;
 mod identity;
 mod limits;
 mod loaded;
+pub mod names;
 pub mod pem;
 mod pinned;
 mod policy;

@@ -17,8 +17,9 @@ use std::sync::Arc;
 
 use crate::files::{Authorities, Credentials, Files, Owner};
 use crate::identity::CertificateId;
+use crate::names::RevokedNames;
 use crate::pinned::Servers;
-use crate::{LoadError, Policy, Reason, verify};
+use crate::{Certificate, LoadError, Policy, Reason, verify};
 
 const RANDOM_SERIAL_DIGITS: usize = 32;
 
@@ -31,6 +32,8 @@ pub(crate) struct Loaded {
     pub(crate) own: Option<Credentials>,
     pub(crate) http: Option<Credentials>,
     pub(crate) revoked: Arc<HashSet<CertificateId>>,
+    /// From the newest map. Unlike the lists, they shrink when a name returns.
+    pub(crate) revoked_names: Arc<RevokedNames>,
     pub(crate) revocation_number: u64,
     pub(crate) policy: Policy,
     pub(crate) servers: Servers,
@@ -50,6 +53,7 @@ impl Loaded {
             own,
             http: files.http_credentials()?,
             revoked: Arc::new(revoked),
+            revoked_names: Arc::default(),
             revocation_number,
             policy: files.policy()?.unwrap_or_default(),
             servers: Servers::Named,
@@ -73,18 +77,25 @@ impl Loaded {
         };
         self.policy != other.policy
             || self.revoked.len() != other.revoked.len()
+            || self.revoked_names != other.revoked_names
             || self.revocation_number != other.revocation_number
             || self.authorities.certificates != other.authorities.certificates
             || chains(self) != chains(other)
     }
 
     /// A connection can outlive its CA. The list of the successor then names its serial number.
-    pub(crate) fn is_revoked(&self, id: &CertificateId) -> bool {
+    pub(crate) fn is_revoked(&self, certificate: &Certificate) -> bool {
+        let id = &certificate.id;
         let issuers = || self.authorities.certificates.iter().map(|ca| &ca.id.0);
         let is_listed = |issuer: &Vec<u8>| self.revoked.contains(&(issuer.clone(), id.1.clone()));
         // Other CAs count their serial numbers from 1, so a short one proves nothing.
         let is_retired = id.1.len() >= RANDOM_SERIAL_DIGITS && issuers().all(|it| *it != id.0);
-        self.revoked.contains(id) || (is_retired && issuers().any(is_listed))
+        self.refuses(certificate) || (is_retired && issuers().any(is_listed))
+    }
+
+    /// Whether the certificate is revoked, by its serial number or by its name.
+    pub(crate) fn refuses(&self, certificate: &Certificate) -> bool {
+        self.revoked.contains(&certificate.id) || self.revoked_names.covers(certificate)
     }
 
     /// Why peers refuse the certificate in effect.

@@ -172,7 +172,7 @@ impl<Side> Verifier<Side> {
         let parsed = parsed.ok_or(CertificateError::BadEncoding)?;
         let second = |_| Error::General("a second certificate".into());
         self.presented.set(parsed.clone()).map_err(second)?;
-        if self.loaded.revoked.contains(&parsed.id) {
+        if self.loaded.refuses(&parsed) {
             return Err(CertificateError::Revoked.into());
         }
         let role = parsed.identity.role;

@@ -42,6 +42,12 @@ pub fn revoke_certificates(name_or_serial: &str) -> Request<Revoked> {
     Request::delete(Url::new("/ca/certificates").then(name_or_serial)).repeatable()
 }
 
+/// Like [`revoke_certificates`], also for a name or serial number that the cluster does not know.
+pub fn revoke_unknown(name_or_serial: &str) -> Request<Revoked> {
+    let url = Url::new("/ca/certificates").then(name_or_serial);
+    Request::delete(url.with("unknown", true)).repeatable()
+}
+
 /// May be repeated.
 pub fn adopt_ca(body: &AdoptCa) -> Request<Certificates> {
     Request::post(Url::new("/ca/adopt"), body).repeatable()

@@ -113,10 +113,16 @@ impl AccessRecord {
     }
 
     fn admit_machine(&mut self, name: &str) -> Result<Vec<usize>, Error> {
-        MACHINE_ROLES
-            .iter()
-            .map(|role| self.0.admit(*role, None, &holder_name(*role, name)))
-            .collect()
+        let admit = |role: Role| {
+            let name = holder_name(role, name);
+            if let Some(holder) = self.0.holders.iter_mut().find(|it| it.name == name)
+                && holder.is_vacant()
+            {
+                (holder.role, holder.project) = (role, None);
+            }
+            self.0.admit(role, None, &name)
+        };
+        MACHINE_ROLES.into_iter().map(admit).collect()
     }
 
     /// The holders, if each has got its present certificate for its key of `keys`.

@@ -413,3 +413,67 @@ fn a_removal_of_credentials_spares_other_files() {
         assert_eq!(left, ["client-key.pem.old", "notes.txt"]);
     }
 }
+
+/// Whether a process with the newest `record` refuses the certificate in `dir`.
+fn refuses(cluster: &Cluster, record: &AccessRecord, dir: &Path) -> bool {
+    let tls = Tls::open(&cluster.ca.directory(BALANCER)).unwrap();
+    tls.load_revocations(record.trust(&cluster.ca).unwrap().revocation_lists);
+    tls.load_revoked_names((1, 1), || Some(record.revoked_names()));
+    tls.is_revoked(&certificate(dir))
+}
+
+// Bug: a machine that was off at its revocation signed certificates that all processes accepted.
+#[test]
+fn a_revoked_name_refuses_unknown_certificates_and_admits_its_successor() {
+    let mut cluster = Cluster::new();
+    let old = Authority::open(&cluster.add(Machine, "b")).unwrap();
+    old.renew(&[], &[], None).unwrap();
+    assert!(!refuses(&cluster, &cluster.record, &old.directory(ROOT)));
+    cluster.record.revoke("b").unwrap();
+    let revoked = cluster.record.clone();
+
+    let token = cluster.invite(&wish(Machine, Some("b"))).unwrap();
+    cluster.join(&token, "successor", Some("b")).unwrap();
+    let new = Authority::open(&cluster.dir.path().join("successor")).unwrap();
+    for ca in [&old, &new] {
+        ca.renew(&[], &[], None).unwrap();
+    }
+    for record in [&revoked, &cluster.record] {
+        for name in ["b", BALANCER, CONTROL, ROOT] {
+            assert!(refuses(&cluster, record, &old.directory(name)), "{name}");
+            assert!(!refuses(&cluster, record, &new.directory(name)), "{name}");
+        }
+    }
+}
+
+#[test]
+fn the_revocation_of_the_newest_certificate_spares_the_earlier_one() {
+    let mut cluster = Cluster::new();
+    let dir = cluster.add(Client, "web");
+    let Cluster { ca, record, .. } = &mut cluster;
+    record.0.holders[4].certificates[0].issued_at = now() - DAY * 401;
+    record.sign_renewal(ca, &certificate(&dir), RenewalRequest::new().unwrap().pem()).unwrap();
+    record.revoke(&record.0.holders[4].certificates[1].serial.clone()).unwrap();
+    assert!(!refuses(&cluster, &cluster.record, &dir));
+}
+
+// Bug: a client whose join a recovery had lost was accepted, and nobody could revoke it.
+#[test]
+fn a_lost_join_is_revoked_by_name_or_serial_number() {
+    let mut cluster = Cluster::new();
+    let recovered = cluster.record.clone();
+    let [web, db] = ["web", "db"].map(|name| cluster.add(Client, name));
+    let root = cluster.add(Machine, "b").join(ROOT);
+    cluster.record = recovered;
+    let serial = certificate(&db).identity.serial.to_ascii_uppercase();
+    for (dir, name) in [(&web, "web"), (&db, &serial), (&root, "root.b")] {
+        assert!(!refuses(&cluster, &cluster.record, dir) && cluster.record.revoke(name).is_err());
+        let known = cluster.record.revoke_unknown(name).unwrap();
+        assert_eq!(cluster.record.revoke(&known).unwrap().len(), 1);
+        assert!(refuses(&cluster, &cluster.record, dir), "{name}");
+    }
+    assert!(cluster.record.revoke_unknown("no name").is_err());
+    let token = cluster.invite(&wish(Machine, Some("b"))).unwrap();
+    cluster.join(&token, "successor", Some("b")).unwrap();
+    assert!(refuses(&cluster, &cluster.record, &root));
+}

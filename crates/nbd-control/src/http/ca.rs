@@ -42,7 +42,10 @@ pub(super) async fn list(api: Scope, params: Params) -> Result<Json<Certificates
 /// control API or no admin would remain.
 #[utoipa::path(
     delete, path = "/ca/certificates/{name}", tag = "access", operation_id = "revokeCertificates",
-    params(("name" = String, Path, description = "A name or a serial number.")),
+    params(
+        ("name" = String, Path, description = "A name or a serial number."),
+        ("unknown" = Option<bool>, Query, description = "Revoke it even if the record lacks it."),
+    ),
     responses((status = 200, description = "The revocation is committed.", body = Revoked))
 )]
 pub(super) async fn revoke(
@@ -50,7 +53,8 @@ pub(super) async fn revoke(
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<Json<Revoked>, ErrorResponse> {
-    params.none()?;
+    params.only(&["unknown"], &[])?;
+    let may_be_unknown = params.flag("unknown")?;
     let known = api.managed_record()?.certificates().certificates;
     let is_other = known.iter().any(|it| it.name == name && it.role != nbd_ca::Role::Node.as_str());
     let overview = if is_other {
@@ -61,6 +65,7 @@ pub(super) async fn revoke(
     let message = format!("revoked {name}");
     let changed = api.change_access(move |record, _| {
         let before = record.revocation_number();
+        let name = if may_be_unknown { record.revoke_unknown(&name)? } else { name.clone() };
         let revoked = record.revoke(&name).map_err(|error| match error {
             nbd_ca::Error::Unknown(_) => ErrorResponse::not_found(error.to_string()),
             error => error.into(),

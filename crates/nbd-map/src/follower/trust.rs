@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use nbd_api::enrolment::Trust;
+use nbd_ca::AccessRecord;
 use nbd_rpc::BoxFuture;
 use nbd_service::tls::{HeldClients, Tls, Unstored};
 use nbd_service::workers::run_blocking;
@@ -25,9 +26,13 @@ impl MapFollower {
     /// Applies the revocations of the newest map. No failed or hung disk can prevent that.
     pub(super) fn load_revocations(&self) {
         if let Some(tls) = self.cluster.security().tls()
-            && let Some(access) = self.live.map().and_then(|map| map.access.clone())
+            && let Some(map) = self.live.map()
+            && let Some(access) = &map.access
         {
             tls.load_revocations(access.revocation_lists.clone());
+            // The control APIs report a record that they cannot read.
+            let names = || Some(AccessRecord::parse(&access.record).ok()?.revoked_names());
+            tls.load_revoked_names((map.version, access.revision), names);
         }
     }
 
@@ -70,6 +75,8 @@ impl MapFollower {
                 next.await;
                 continue;
             };
+            // The number of a stored list also confirms the revoked names.
+            self.load_revocations();
             let (tls, ca_certificates) = (tls.clone(), access.ca_certificates.clone());
             let trust =
                 Trust { ca_certificates, revocation_lists: access.revocation_lists.clone() };

@@ -63,7 +63,10 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
                 Command::Init(_) => add_next(&ca),
                 Command::Issue(flags) => issue(&ca, flags),
                 Command::Renew(flags) => renew(&ca, flags),
-                Command::Revoke { name } => revoke(&ca, name),
+                Command::Revoke { unknown: true, .. } => {
+                    Err(Failure::usage("a local CA knows all its certificates; remove --unknown"))
+                }
+                Command::Revoke { name, .. } => revoke(&ca, name),
                 Command::Retire => retire(&ca),
                 Command::List { all } => list(&ca, *all),
                 Command::Adopt | Command::Rotate(_) => unreachable!("these use the cluster"),

@@ -42,6 +42,10 @@ Exit codes:
   3  refused: the node runs, or a shard must not be recovered from it
 `nbdctl --help` lists the other codes.";
 
+const CHECK_ACCESS: &str = "
+  4. Shard 0 may have lost revocations, tokens and joins. Check `nbdctl ca list` and
+     `nbdctl token list`. `nbdctl ca revoke NAME --unknown` refuses a name that is missing.";
+
 /// Flags of `nbdctl recover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -200,11 +204,13 @@ fn carry_out(
         Some(_) => "Join new nodes. The planner, or `nbdctl shard add`, gives them replicas",
         None => "Start the other nodes with empty directories",
     };
+    let has_access = numbers.contains(&0) && map.is_some_and(|map| map.access.is_some());
+    let access = if has_access { CHECK_ACCESS } else { "" };
     out.print_message(&format!(
         "Recovered {shards}. Next steps:\n  \
          1. Start node {node}. It has the only copy until other nodes have joined.\n  \
          2. {refill}.\n  \
-         3. Attach the clients again, and check their file systems."
+         3. Attach the clients again, and check their file systems.{access}"
     ))
 }
 

@@ -73,6 +73,9 @@ pub(super) enum Command {
     Revoke {
         /// A name, or a serial number from `nbdctl ca list --all`.
         name: String,
+        /// Revoke it even if the cluster has no record of it, as after `nbdctl recover`.
+        #[arg(long)]
+        unknown: bool,
     },
     /// Remove the old CA, after `init --next` and `renew`.
     #[command(after_help = "Example:\n  nbdctl ca retire")]

@@ -11,7 +11,7 @@ use super::flags::{Args, Command};
 use super::report::Report;
 use super::rotate;
 use crate::api::{Client, requests};
-use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::output::Output;
 use crate::{human, revocation};
 
@@ -50,7 +50,9 @@ pub(super) fn run(
         (Command::Rotate(flags), _) => {
             return check().and_then(|()| rotate::run(flags, client, out));
         }
-        (Command::Revoke { name }, ca) => check().and_then(|()| revoke(client, ca, name))?,
+        (Command::Revoke { name, unknown }, ca) => {
+            check().and_then(|()| revoke(client, ca, name, *unknown))?
+        }
         (Command::List { all }, ca) => match (check().and_then(|()| list(client, ca, *all)), ca) {
             (Err(failure), Some(ca)) if failure.code() == UNAVAILABLE => {
                 let reason = failure.without_notes();
@@ -85,8 +87,22 @@ fn list(client: &Client, local: Option<&Authority>, all: bool) -> Result<Report,
     Ok(Report::List(describe(issued, local)?))
 }
 
-fn revoke(client: &Client, local: Option<&Authority>, name: &str) -> Result<Report, Failure> {
-    let revoked = revocation::send(client, &requests::revoke_certificates(name))?.value()?;
+fn revoke(
+    client: &Client,
+    local: Option<&Authority>,
+    name: &str,
+    may_be_unknown: bool,
+) -> Result<Report, Failure> {
+    let request = if may_be_unknown {
+        requests::revoke_unknown(name)
+    } else {
+        requests::revoke_certificates(name)
+    };
+    let reply = revocation::send(client, &request).map_err(|failure| match failure.code() {
+        NOT_FOUND => failure.hint("if such a certificate works all the same, add --unknown"),
+        _ => failure,
+    });
+    let revoked = reply?.value()?;
     let mut advice = "All running processes have loaded the revocation.".to_owned();
     if revoked.certificates.iter().any(|it| it.machine.is_some()) {
         advice += "\nA machine has the CA's key. If it was stolen, run `nbdctl ca rotate`.";

@@ -50,6 +50,43 @@ mod long {
     }
 
     #[test]
+    fn a_machine_that_missed_its_revocation_cannot_renew_its_way_in() {
+        let root = tempfile::tempdir().unwrap();
+        let [a, _b, mut c] = three_machines(root.path());
+        c.stop();
+        a.run(&["ca", "revoke", "c"]);
+        c.run(&["ca", "renew"]);
+        assert!(exits(&mut c.nbdctl(&["token", "create", "admin", "x"]), 5).1.contains("revoked"));
+
+        let stale = Client { dir: root.path().join("stale") };
+        fs::create_dir(&stale.dir).unwrap();
+        for file in fs::read_dir(c.dir.join("tls/root")).unwrap().flatten() {
+            fs::copy(file.path(), stale.dir.join(file.file_name())).unwrap();
+        }
+        c.start_with(&["join", &a.invite(&["machine", "c", "--replace"])]);
+        a.wait_for_three_copies();
+        c.run(&["volume", "list"]);
+        exits(nbdctl().args(["volume", "list", &flag("tls", &stale.dir)]), 5);
+    }
+
+    #[test]
+    fn a_client_whose_join_a_recovery_has_lost_can_be_revoked() {
+        let root = tempfile::tempdir().unwrap();
+        let [a, b, mut c] = three_machines(root.path());
+        c.kill();
+        let me = Client::join(root.path(), "me", &a.invite(&["admin", "me"]));
+        drop((a, b));
+        let steps = c.run(&["recover", "--yes", &flag("data-dir", &c.dir.join("c"))]);
+        assert!(steps.contains("may have lost revocations"), "{steps}");
+        c.start();
+        wait_until("a leader", || c.can(&["invite", "machine"]));
+        me.run(&["volume", "list"]);
+        assert!(exits(&mut c.nbdctl(&["ca", "revoke", "me"]), 2).1.contains("--unknown"));
+        c.run(&["ca", "revoke", "me", "--unknown"]);
+        exits(&mut me.nbdctl(&["volume", "list"]), 5);
+    }
+
+    #[test]
     fn a_restart_stops_at_a_machine_that_does_not_return() {
         let root = tempfile::tempdir().unwrap();
         let a = Machine::init(root.path(), "a");
