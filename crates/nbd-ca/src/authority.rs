@@ -10,11 +10,12 @@ use nbd_tls::files::{CA_CERT, CA_CRL, POLICY};
 use serde::Serialize;
 
 use crate::files::{self, CA_DIRECTORY, Content};
+use crate::limits::SHARED_CLIENT_BYTES_MAX;
 use crate::record::{self, Holder, Record};
 use crate::signer::{self, Signer};
 use crate::trust::{install_trust, trust_files};
 use crate::validity::now;
-use crate::{Error, Policy, Role, Validity, names};
+use crate::{AccessRecord, Error, Policy, Role, Validity, names};
 
 /// The name of the certificate and the directory that all load balancers share.
 pub const BALANCER: &str = "balancer";
@@ -205,6 +206,9 @@ impl Authority {
         let index = admit(&mut record, role, project, name, hosts)?;
         self.check_is_here(&record, &record.holders[index])?;
         let pair = new_pair(&self.signer_for(&record, role)?, &mut record, index, validity)?;
+        if record.shared.is_some() {
+            AccessRecord(record.clone()).pruned().check_room_for_new()?;
+        }
         record.save(&self.ca_dir())?;
         self.write_directories(&record, &[pair], &self.current_policy())?;
         Ok(self.describe_newest(&record.holders[index]))
@@ -274,6 +278,11 @@ impl Authority {
             holder.add_hosts(more_hosts)?;
             let validity = validity.unwrap_or_else(|| Validity::starting(now(), holder.lifetime()));
             pairs.push(new_pair(&signer, &mut record, index, validity)?);
+        }
+        // A machine must be able to renew, whatever the clients have left of the record.
+        let is_of_client = |pair: &Pair| record.holders[pair.holder].machine().is_none();
+        if record.shared.is_some() && !names.is_empty() && pairs.iter().any(is_of_client) {
+            AccessRecord(record.clone()).pruned().check_room(SHARED_CLIENT_BYTES_MAX)?;
         }
         self.deliver(&record, &pairs)
     }

@@ -38,9 +38,23 @@ pub(crate) const SHARED_BYTES_MAX: usize = 512 << 10;
 /// Clients and tokens stop here. The rest is for machines, without which nothing works.
 pub(crate) const SHARED_NEW_BYTES_MAX: usize = SHARED_BYTES_MAX / 8 * 7;
 
+/// Up to here, invited clients still join, and clients renew.
+pub(crate) const SHARED_CLIENT_BYTES_MAX: usize = SHARED_BYTES_MAX.midpoint(SHARED_NEW_BYTES_MAX);
+
 /// Health warns from here on, while some dozens of further clients still fit.
 pub(crate) const SHARED_WARNING_BYTES: usize = SHARED_NEW_BYTES_MAX / 5 * 4;
 
 /// Superseded certificates stay for this long after they expire, because a connection can outlive
 /// its certificate. Removed tokens stay as long, for machines that have missed the removal.
 pub(crate) const KEPT_FOR: SignedDuration = SignedDuration::from_hours(365 * 24);
+
+/// A revoked certificate stays for this long after it expires, for processes whose clocks are late.
+pub(crate) const REVOKED_KEPT_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
+
+/// Revoked certificates leave together at this interval. Each shorter list makes the TLS
+/// directories keep the list before it, and earlier releases keep all of them.
+pub(crate) const FORGETTING_INTERVAL: SignedDuration = SignedDuration::from_hours(90 * 24);
+
+/// The room for earlier lists in `ca-crl.pem`. They refuse what a wrong clock or a recovery has
+/// taken out of the record. A full record has a list of a third of this size.
+pub(crate) const EARLIER_LISTS_BYTES_MAX: usize = 512 << 10;

@@ -8,6 +8,7 @@
 //! - `machines`: the four holders of a machine.
 //! - `tokens`, `certificates`: bearer tokens; renewal and revocation.
 //! - `revoked_names`: the revocation of certificates that the record lacks.
+//! - `forgetting`: what leaves the record.
 //! - `rotation`: the change of the CA.
 //! - `copy`, `merge`: the copy on each machine, and what the cluster takes from it.
 //! - `bundle`: the copy in a Secret of Kubernetes.
@@ -16,6 +17,7 @@ mod bundle;
 mod certificates;
 mod copy;
 mod enrolment;
+mod forgetting;
 mod invitations;
 mod machines;
 mod merge;
@@ -33,9 +35,8 @@ use self::invitations::Invited;
 pub(crate) use self::machines::{MACHINE_ROLES, check_unreserved, machine_directory};
 pub use self::machines::{ROOT, check_machine};
 use self::tokens::Token;
-use crate::limits::{DAY, KEPT_FOR, SHARED_NEW_BYTES_MAX, SHARED_WARNING_BYTES};
-use crate::record::{Issued, Record};
-use crate::validity::now;
+use crate::limits::{SHARED_NEW_BYTES_MAX, SHARED_WARNING_BYTES};
+use crate::record::Record;
 use crate::{Authority, Error};
 
 /// Upper bounds for the line with the time of a revocation, and for an entry of a list.
@@ -93,22 +94,6 @@ impl AccessRecord {
         ca.trust(&self.0)
     }
 
-    /// Drops what nobody can use any more. Revocations stay.
-    pub fn prune(&mut self) {
-        for holder in &mut self.0.holders {
-            let newest = holder.certificates.pop();
-            holder.certificates.retain(|issued| !is_forgotten(issued));
-            holder.certificates.extend(newest);
-            for issued in holder.certificates.iter_mut().filter(|it| it.revoked_at.is_some()) {
-                issued.key = None;
-            }
-        }
-        let (now, Shared { tokens, invitations, .. }) = (now(), self.shared_mut());
-        tokens.retain(|token| token.removed_at.is_none_or(|time| time > now - KEPT_FOR));
-        // For a day, a late join learns that its invitation has expired.
-        invitations.retain(|invited| invited.expires > now - DAY);
-    }
-
     /// Whether the record will soon refuse new clients and tokens, or does so already.
     #[must_use]
     pub fn is_almost_full(&self) -> bool {
@@ -116,20 +101,21 @@ impl AccessRecord {
     }
 
     /// Fails unless the record would still fit after the revocation of all that it holds.
-    fn check_room(&self, bytes_max: usize) -> Result<(), Error> {
+    pub(crate) fn check_room(&self, bytes_max: usize) -> Result<(), Error> {
         let all = || self.0.holders.iter().flat_map(|holder| &holder.certificates);
         let revocable = all().filter(|it| it.revoked_at.is_none()).count() + self.tokens().len();
         let reserved = SPARE_BYTES + all().count() * LIST_ENTRY_BYTES + revocable * TIME_BYTES;
         if self.text()?.len() + reserved > bytes_max {
             return Err(Error::Refused(
-                "the cluster's record of certificates and tokens is full: revoke unused clients"
+                "the cluster's record of certificates and tokens is full: revoke unused clients, \
+                 whose entries leave it some months after their certificates expire"
                     .to_owned(),
             ));
         }
         Ok(())
     }
 
-    fn check_room_for_new(&self) -> Result<(), Error> {
+    pub(crate) fn check_room_for_new(&self) -> Result<(), Error> {
         self.check_room_with_renewals(SHARED_NEW_BYTES_MAX)
     }
 
@@ -148,8 +134,4 @@ impl AccessRecord {
     fn shared_mut(&mut self) -> &mut Shared {
         self.0.shared.get_or_insert_default()
     }
-}
-
-fn is_forgotten(issued: &Issued) -> bool {
-    issued.revoked_at.is_none() && issued.not_after < now() - KEPT_FOR
 }

@@ -1,7 +1,7 @@
 //! Brings the CAs and revocations of a cluster into a TLS directory.
 //!
 //! The source can be older than the directory: a stored map, or the map of a recovered shard. So no
-//! update takes a revocation away.
+//! update takes a revocation away, until the earlier lists outgrow their room.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -15,6 +15,7 @@ use nbd_tls::pem::blocks;
 
 use crate::Error;
 use crate::files::{self, Content};
+use crate::limits::EARLIER_LISTS_BYTES_MAX;
 
 /// One revocation list.
 struct List {
@@ -86,8 +87,14 @@ pub(crate) fn updated(present: &Trust, trust: &Trust, dir: &Path) -> Result<Trus
     }
     let mut next = trust.clone();
     next.ca_certificates.extend(old_cas.into_iter().filter(|ca| !is_builtin(ca)));
-    let kept = old.into_iter().filter(|list| keeps_revocations && !list.is_in(&new));
-    next.revocation_lists.extend(kept.map(|list| list.pem));
+    // The newest lists come first in the file.
+    let mut bytes = 0;
+    for list in old.into_iter().filter(|list| keeps_revocations && !list.is_in(&new)) {
+        bytes += list.number.map_or(0, |_| list.pem.len());
+        if list.number.is_none() || bytes <= EARLIER_LISTS_BYTES_MAX {
+            next.revocation_lists += &list.pem;
+        }
+    }
     Ok(next)
 }
 

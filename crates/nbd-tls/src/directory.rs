@@ -83,6 +83,7 @@ impl Tls {
             revoked: Arc::default(),
             revoked_names: Arc::default(),
             revocation_number: 0,
+            revocations_hash: None,
             policy: Policy::default(),
         };
         Self::with(PathBuf::new(), loaded)
@@ -303,6 +304,12 @@ impl Tls {
             if !is_planted(Fault::RevokedStaysConnected) {
                 self.close_streams(|peer| self.is_revoked(peer));
             }
+        } else if new.revocations_hash != self.loaded().revocations_hash {
+            // No user can tell the difference, so none is woken.
+            self.0.loaded.send_if_modified(|loaded| {
+                Arc::make_mut(loaded).revocations_hash = new.revocations_hash;
+                false
+            });
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::fs::File;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -164,6 +165,13 @@ impl Files {
             revoked.extend(listed(&list));
         }
         Ok((revoked, number))
+    }
+
+    /// Changes whenever the result of [`Self::revoked`] may.
+    pub(crate) fn revocations_hash(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        (&self.ca.text, &self.crl.text).hash(&mut hasher);
+        hasher.finish()
     }
 
     /// Returns `None` if the file is missing or empty.

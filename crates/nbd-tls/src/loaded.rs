@@ -35,6 +35,8 @@ pub(crate) struct Loaded {
     /// From the newest map. Unlike the lists, they shrink when a name returns.
     pub(crate) revoked_names: Arc<RevokedNames>,
     pub(crate) revocation_number: u64,
+    /// Of the lists that were parsed last. They can be long, and are checked each second.
+    pub(crate) revocations_hash: Option<u64>,
     pub(crate) policy: Policy,
     pub(crate) servers: Servers,
 }
@@ -55,6 +57,7 @@ impl Loaded {
             revoked: Arc::new(revoked),
             revoked_names: Arc::default(),
             revocation_number,
+            revocations_hash: Some(files.revocations_hash()),
             policy: files.policy()?.unwrap_or_default(),
             servers: Servers::Named,
         })
@@ -110,9 +113,12 @@ impl Loaded {
     }
 
     fn take_revocations(&mut self, files: &Files) -> Result<(), LoadError> {
-        let (listed, number) = files.revoked()?;
-        self.revocation_number = number;
-        self.add_revoked(listed);
+        let hash = Some(files.revocations_hash());
+        if hash != self.revocations_hash {
+            let (listed, number) = files.revoked()?;
+            (self.revocation_number, self.revocations_hash) = (number, hash);
+            self.add_revoked(listed);
+        }
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use nbd_access::Project;
 use nbd_api::access::{Certificates, IssuedCertificate, TrustedCa};
 
 use super::{AccessRecord, bundle};
-use crate::limits::{SHARED_BYTES_MAX, SHARED_NEW_BYTES_MAX};
+use crate::limits::{SHARED_BYTES_MAX, SHARED_CLIENT_BYTES_MAX};
 use crate::record::{Holder, Issued};
 use crate::renewal::{find_renewable, parse_request};
 use crate::validity::now;
@@ -130,11 +130,7 @@ impl AccessRecord {
             self.set_unconfirmed(peer, true);
         }
         let certificate = ca.renew_in(&mut self.0, &peer.identity.serial, &request)?;
-        self.check_room(if is_client {
-            SHARED_BYTES_MAX.midpoint(SHARED_NEW_BYTES_MAX)
-        } else {
-            SHARED_BYTES_MAX
-        })?;
+        self.check_room(if is_client { SHARED_CLIENT_BYTES_MAX } else { SHARED_BYTES_MAX })?;
         Ok(certificate)
     }
 

@@ -11,7 +11,7 @@ use rcgen::PublicKey;
 use super::invitations::Invited;
 use super::machines::holder_name;
 use super::{AccessRecord, MACHINE_ROLES, check_machine};
-use crate::limits::SHARED_BYTES_MAX;
+use crate::limits::{SHARED_BYTES_MAX, SHARED_CLIENT_BYTES_MAX};
 use crate::record::{Enrolment, Holder};
 use crate::renewal::parse_request;
 use crate::signer::{Signer, key_digest};
@@ -55,7 +55,7 @@ impl AccessRecord {
             }
             _ => None,
         };
-        self.check_room(SHARED_BYTES_MAX)?;
+        self.check_room(machine.map_or(SHARED_CLIENT_BYTES_MAX, |_| SHARED_BYTES_MAX))?;
         let project = invited.project.as_ref().map(Project::to_string);
         Ok(Enrolled { project, token, ..self.answer(ca, name, certificates, machine.is_some())? })
     }

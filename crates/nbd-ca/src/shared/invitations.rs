@@ -106,7 +106,7 @@ impl AccessRecord {
         if !self.knows_invitation(&token.secret_text()) {
             self.shared_mut().invitations.push(invited);
         }
-        if is_machine || wish.name.as_ref().is_some_and(|name| self.0.find(name).is_ok()) {
+        if is_machine {
             self.check_room(SHARED_BYTES_MAX)?;
         } else {
             self.check_room_for_new()?;

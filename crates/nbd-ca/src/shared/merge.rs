@@ -4,7 +4,8 @@
 //! recovery of shard 0 can lose the newest maps. A copy can also be years old, so a merge adds
 //! certificates and revocations, and never a token or an invitation.
 
-use super::{AccessRecord, Shared, is_forgotten};
+use super::forgetting::Horizon;
+use super::{AccessRecord, Shared};
 use crate::Error;
 use crate::limits::SHARED_BYTES_MAX;
 use crate::record::{Holder, Issued, Record};
@@ -21,13 +22,17 @@ impl AccessRecord {
         if copy.crl_number > self.0.crl_number {
             self.0.crl_number = copy.crl_number + 1;
         }
-        for holder in &copy.holders {
-            self.merge_holder(holder);
-        }
         if let Some(shared) = &copy.shared {
             self.merge_shared(copy, shared);
         }
-        if self.certificate_count() > before { self.check_room(SHARED_BYTES_MAX) } else { Ok(()) }
+        let horizon = Horizon::of(&self.0);
+        for holder in &copy.holders {
+            self.merge_holder(holder, &horizon);
+        }
+        if self.certificate_count() > before {
+            self.pruned().check_room(SHARED_BYTES_MAX)?;
+        }
+        Ok(())
     }
 
     fn certificate_count(&self) -> usize {
@@ -51,10 +56,13 @@ impl AccessRecord {
         }
     }
 
-    fn merge_holder(&mut self, copy: &Holder) {
+    fn merge_holder(&mut self, copy: &Holder, horizon: &Horizon) {
         let Ok(index) = self.0.find(&copy.name) else {
-            self.0.crl_number += u64::from(copy.certificates.iter().any(is_revoked));
-            return self.0.holders.push(copy.clone());
+            if !horizon.is_holder_past(copy) {
+                self.0.crl_number += u64::from(copy.certificates.iter().any(is_revoked));
+                self.0.holders.push(copy.clone());
+            }
+            return;
         };
         let own = &self.0.holders[index];
         let is_namesake = own.role != copy.role || own.project != copy.project;
@@ -66,7 +74,7 @@ impl AccessRecord {
         let may_renew = self.is_from_bundle(own) && !own.is_revoked();
         let is_void = is_namesake
             || (!may_renew && (is_unrelated || own.certificates.iter().any(has_missed)));
-        let is_new = |it: &&Issued| find(own, it).is_none() && !is_forgotten(it);
+        let is_new = |it: &&Issued| find(own, it).is_none() && !horizon.is_past(it);
         let new = Vec::from_iter(copy.certificates.iter().filter(is_new).cloned());
 
         // A holder whose revocation was lost may have renewed since.

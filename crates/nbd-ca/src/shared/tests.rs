@@ -477,3 +477,118 @@ fn a_lost_join_is_revoked_by_name_or_serial_number() {
     cluster.join(&token, "successor", Some("b")).unwrap();
     assert!(refuses(&cluster, &cluster.record, &root));
 }
+
+/// Moves all times of `record` back, as if `days` had passed.
+fn age(record: &mut AccessRecord, days: i32) {
+    for issued in record.0.holders.iter_mut().flat_map(|it| &mut it.certificates) {
+        let times = [&mut issued.issued_at, &mut issued.not_after].into_iter();
+        times.chain(&mut issued.revoked_at).for_each(|time| *time -= DAY * days);
+    }
+    record.0.cas.iter_mut().for_each(|ca| ca.not_after -= DAY * days);
+}
+
+fn names(record: &AccessRecord) -> Vec<&str> {
+    record.0.holders.iter().map(|it| it.name.as_str()).filter(|it| !it.contains('.')).collect()
+}
+
+/// Adds `count` revoked clients like the last holder.
+fn add_revoked(record: &mut AccessRecord, count: usize) {
+    let mut client = record.0.holders.last().unwrap().clone();
+    for _ in 0..count {
+        client.name = format!("runner-{}", rand::random::<u32>());
+        let issued = &mut client.certificates[0];
+        (issued.serial, issued.revoked_at, issued.key) = (signer::new_serial(0), Some(now()), None);
+        record.0.holders.push(client.clone());
+    }
+    record.0.crl_number += 1;
+}
+
+// Bug: revoked certificates stayed for ever, and in the end no machine could join or renew.
+#[test]
+fn a_full_record_empties_once_its_revoked_certificates_have_expired() {
+    let mut cluster = Cluster::new();
+    cluster.add(Client, "web");
+    while cluster.record.check_room(SHARED_BYTES_MAX).is_ok() {
+        add_revoked(&mut cluster.record, 100);
+    }
+    let Cluster { ca, record, .. } = &mut cluster;
+    age(record, 429);
+    assert_eq!(record.pruned().0.holders.len(), record.0.holders.len());
+    age(record, 92);
+    record.0.save(&ca.ca_dir()).unwrap();
+    ca.renew(&[], &[], None).unwrap();
+    ca.merge_into(record).unwrap();
+    let number = record.revocation_number();
+    record.prune();
+    assert_eq!((names(record), record.revocation_number()), (vec!["a", "web"], number + 1));
+    assert!(ca.store_copy(record).unwrap());
+    cluster.add(Client, "db");
+}
+
+#[test]
+fn no_client_takes_the_room_of_machines() {
+    let mut cluster = Cluster::new();
+    cluster.add(Client, "web");
+    while cluster.record.check_room_for_new().is_ok() {
+        add_revoked(&mut cluster.record, 50);
+    }
+    let again = CreateInvitation { replace: true, ..wish(Client, Some("web")) };
+    assert!(cluster.invite(&again).is_err());
+    assert!(cluster.ca.store_copy(&cluster.record).unwrap());
+    assert!(cluster.ca.issue(Role::Client, "vm", &[], Validity::default()).is_err());
+    assert!(!cluster.ca.directory("vm").exists());
+    cluster.add(Machine, "b");
+}
+
+#[test]
+fn an_old_copy_brings_no_forgotten_client_back_and_machines_wait_for_a_new_ca() {
+    let mut cluster = Cluster::new();
+    cluster.add(Machine, "b");
+    cluster.add(Client, "web");
+    let Cluster { ca, record, .. } = &mut cluster;
+    let mut old_copy = record.clone();
+    record.revoke("web").unwrap();
+    record.revoke("b").unwrap();
+    for record in [&mut *record, &mut old_copy] {
+        age(record, 3000);
+    }
+    record.prune();
+    record.merge(&old_copy.0).unwrap();
+    assert_eq!(names(record), ["a", "b"]);
+    (0..4).for_each(|_| record.rotate(ca).unwrap());
+    assert_eq!(names(&record.pruned()), ["a"]);
+}
+
+#[test]
+fn an_absent_client_leaves_only_after_the_cluster_has_run_without_it() {
+    let mut cluster = Cluster::new();
+    cluster.add(Client, "web");
+    let Cluster { ca, record, .. } = &mut cluster;
+    age(record, 2000);
+    record.0.save(&ca.ca_dir()).unwrap();
+    ca.renew(&[], &[], None).unwrap();
+    ca.merge_into(record).unwrap();
+    age(record, 364);
+    assert_eq!(names(&record.pruned()), ["a", "web"]);
+    age(record, 2);
+    assert_eq!(names(&record.pruned()), ["a"]);
+}
+
+#[test]
+fn a_directory_keeps_the_latest_forgotten_revocations_within_a_limit() {
+    let mut cluster = Cluster::new();
+    let web = certificate(&cluster.add(Client, "web"));
+    let Cluster { ca, record, .. } = &mut cluster;
+    let (dir, empty) = (ca.directory(BALANCER), record.clone());
+    for round in 0..10 {
+        // A clock that was far ahead has taken all revocations out of the record.
+        record.0.holders.clone_from(&empty.0.holders);
+        add_revoked(record, 2000);
+        if round == 7 {
+            record.revoke("web").unwrap();
+        }
+        install_trust(&dir, &record.trust(ca).unwrap()).unwrap();
+    }
+    assert!(Tls::open(&dir).unwrap().is_revoked(&web));
+    assert!(dir.join("ca-crl.pem").metadata().unwrap().len() < 640 << 10);
+}

@@ -25,7 +25,8 @@ use crate::service::state::Api;
 
 /// List certificates
 ///
-/// Superseded certificates leave the list a year after they expire. Revoked ones stay.
+/// Superseded certificates leave the list a year after they expire, and revoked ones within four
+/// months.
 #[utoipa::path(
     get, path = "/ca/certificates", tag = "access", operation_id = "listCertificates",
     responses((status = 200, description = "The CAs and certificates.", body = Certificates))
