@@ -94,8 +94,9 @@ impl Record {
 
     pub(crate) fn parse(text: &str, path: &Path) -> Result<Self, Error> {
         let damaged = |reason: String| Error::Damaged { path: path.to_owned(), reason };
-        let record: Self =
+        let mut record: Self =
             toml::from_str(text).map_err(|error| damaged(error.message().to_owned()))?;
+        record.unpack().ok_or_else(|| damaged("a revoked certificate is unreadable".to_owned()))?;
         if !record.has_ca(&record.signer) {
             return Err(damaged("it lacks the CA that signs".to_owned()));
         }
@@ -116,7 +117,7 @@ impl Record {
     }
 
     pub(crate) fn text(&self) -> Result<String, Error> {
-        toml::to_string(self).map_err(Error::signing)
+        toml::to_string(self.packed().as_ref().unwrap_or(self)).map_err(Error::signing)
     }
 
     /// A record without holders, whose only CA is `ca`.

@@ -8,7 +8,7 @@
 //! - `machines`: the four holders of a machine.
 //! - `tokens`, `certificates`: bearer tokens; renewal and revocation.
 //! - `revoked_names`: the revocation of certificates that the record lacks.
-//! - `forgetting`: what leaves the record.
+//! - `forgetting`, `packing`: what leaves the record; the short form of revoked clients.
 //! - `rotation`: the change of the CA.
 //! - `copy`, `merge`: the copy on each machine, and what the cluster takes from it.
 //! - `bundle`: the copy in a Secret of Kubernetes.
@@ -21,6 +21,7 @@ mod forgetting;
 mod invitations;
 mod machines;
 mod merge;
+mod packing;
 mod revoked_names;
 mod rotation;
 #[cfg(test)]
@@ -67,6 +68,8 @@ pub(crate) struct Shared {
     /// Whether the certificates of all processes come from a [`Bundle`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_bundle: bool,
+    /// Set if the text has the [short form](packing). In memory, the holders have these entries.
+    revoked: Option<Vec<String>>,
     tokens: Vec<Token>,
     invitations: Vec<Invited>,
 }

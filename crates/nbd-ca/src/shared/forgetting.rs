@@ -100,7 +100,7 @@ impl AccessRecord {
         pruned
     }
 
-    fn revoked_count(&self) -> usize {
+    pub(super) fn revoked_count(&self) -> usize {
         let all = self.0.holders.iter().flat_map(|holder| &holder.certificates);
         all.filter(|issued| issued.revoked_at.is_some()).count()
     }

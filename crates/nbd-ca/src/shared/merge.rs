@@ -45,6 +45,10 @@ impl AccessRecord {
             (self.0.cas, self.0.signer) = (copy.cas.clone(), copy.signer.clone());
             self.0.crl_number += 1;
         }
+        // A recovery may have lost the change of the form, without which the copy does not fit.
+        if shared.revoked.is_some() {
+            self.pack();
+        }
         for removed in shared.tokens.iter().filter(|token| token.removed_at.is_some()) {
             self.remove_tokens(|token| token.digest == removed.digest);
         }

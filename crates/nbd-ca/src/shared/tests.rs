@@ -592,3 +592,30 @@ fn a_directory_keeps_the_latest_forgotten_revocations_within_a_limit() {
     assert!(Tls::open(&dir).unwrap().is_revoked(&web));
     assert!(dir.join("ca-crl.pem").metadata().unwrap().len() < 640 << 10);
 }
+
+#[test]
+fn the_short_form_keeps_each_certificate_and_holds_five_clients_a_day() {
+    let mut cluster = Cluster::new();
+    let in_shop = CreateInvitation { project: Some("shop".into()), ..wish(Client, Some("web")) };
+    for dir in ["first", "second", "third"] {
+        let token = cluster.invite(&CreateInvitation { replace: true, ..in_shop.clone() }).unwrap();
+        cluster.join(&token, dir, None).unwrap();
+    }
+    cluster.add(Admin, "ann");
+    let record = &mut cluster.record;
+    assert!(!record.should_pack() && !record.text().unwrap().contains("revoked = "));
+    // A revoked certificate stays for at most 520 days.
+    add_revoked(record, 5 * 520);
+    assert!(record.should_pack() && record.check_room_for_new().is_err());
+    record.pack();
+    record.check_room_for_new().unwrap();
+
+    let text = record.text().unwrap();
+    let read = AccessRecord::parse(&text).unwrap();
+    assert_eq!(read.certificates(), record.certificates());
+    assert_eq!(
+        (read.revoked_names(), read.text().unwrap()),
+        (record.revoked_names(), text.clone())
+    );
+    assert!(AccessRecord::parse(&text.replace(" client:shop ", " client shop ")).is_err());
+}

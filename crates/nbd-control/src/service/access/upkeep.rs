@@ -6,6 +6,8 @@ use std::time::Duration;
 use nbd_api::enrolment::Trust;
 use nbd_api_client::requests;
 use nbd_ca::{AccessRecord, Addresses, Authority, ROOT, RenewalRequest, install_trust};
+use nbd_health::cluster::map::MAP_SHARD;
+use nbd_model::FormatLevel;
 use nbd_service::workers::run_blocking;
 use nbd_tls::Tls;
 use tokio::time::sleep;
@@ -74,6 +76,14 @@ impl Api {
             warn!("the cluster has changed to the CA of its Secrets: invite its clients again");
             return Ok(());
         }
+        if record.should_pack() && self.has_level(FormatLevel::ENDED_BRANCHES).await {
+            self.change_access(|record, _| {
+                record.pack();
+                Ok(())
+            })
+            .await?;
+            return Ok(());
+        }
         let keys = self.fetch_keys(&ca, &record).await;
         let root = self.keep_root(&ca, Arc::clone(&record)).await;
         let is_aligned = run_blocking(move || {
@@ -86,6 +96,11 @@ impl Api {
             self.change_access(|_, _| Ok(())).await?;
         }
         keys.and(root)
+    }
+
+    async fn has_level(&self, level: FormatLevel) -> bool {
+        let shard = self.cluster.shard(MAP_SHARD, self.cluster.deadline()).await;
+        shard.is_ok_and(|shard| FormatLevel::reported(shard.format_level) >= level)
     }
 
     /// Gets the key of the next CA from another control API.
