@@ -7035,6 +7035,9 @@ pub struct GetMapReply {
     /// The directory and the present addresses of the node, with the id 0.
     #[prost(message, optional, tag = "7")]
     pub me: ::core::option::Option<ReplicaInfo>,
+    /// The gRPC addresses at which this node has found nodes that its map has elsewhere.
+    #[prost(string, repeated, tag = "8")]
+    pub moved: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegisterRequest {

@@ -1,11 +1,13 @@
 //! Finds nodes and newer maps without a leader of shard 0.
 //!
 //! A process tries each address that it has: those of the map, its file, `--join` and its callers.
+//! A node also names the addresses at which it has found others, so one good address leads to all.
 //! Only an answer counts, and only with the process's own cluster ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use nbd_model::cluster_map::NODES_MAX;
 use nbd_model::{NodeName, ReplicaAddresses};
 use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::known_cluster::id_to_wire;
@@ -95,20 +97,28 @@ impl MapFollower {
     }
 
     /// Asks `addresses` at once. Takes the newest map, and the addresses of nodes that have moved.
-    async fn search(&self, addresses: BTreeSet<String>) {
+    async fn search(&self, mut addresses: BTreeSet<String>) {
         let Some(id) = self.cluster.id() else { return };
         let (channels, mut calls) = (self.channels(), TaskSet::new());
-        for address in addresses.iter().cloned() {
+        let ask = |address: String| {
             let timeout = self.cluster.security().connect_timeout();
             let call = get_map(&channels, &address, self.request(false), timeout);
-            calls.spawn(async move { (address, call.await) });
+            async move { (address, call.await) }
+        };
+        for address in &addresses {
+            calls.spawn(ask(address.clone()));
         }
-        let mut found = BTreeMap::new();
+        let (mut found, calls_max) = (BTreeMap::new(), addresses.len() + NODES_MAX);
         while let Some(answer) = calls.join_next().await {
             if let Ok((address, Ok(reply))) = answer
                 && reply.cluster_id == id_to_wire(Some(id))
             {
                 self.take(&reply);
+                for moved in reply.moved {
+                    if addresses.len() < calls_max && addresses.insert(moved.clone()) {
+                        calls.spawn(ask(moved));
+                    }
+                }
                 found.insert(address, (reply.node, reply.me));
             }
         }

@@ -129,6 +129,7 @@ impl Map for MapService {
             me: Some(identity.to_wire(None)),
             map: newer.and_then(|map| map.encode()).unwrap_or_default().into(),
             is_current: self.editor.is_current() && !self.stop.is_cancelled(),
+            moved: live.moved_addresses(),
         }))
     }
 

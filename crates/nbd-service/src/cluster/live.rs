@@ -183,6 +183,12 @@ impl LiveCluster {
         !self.state.borrow().moved.is_empty()
     }
 
+    /// The gRPC addresses that [`Self::learn_addresses`] puts in place of those of the map.
+    #[must_use]
+    pub fn moved_addresses(&self) -> Vec<String> {
+        self.state.borrow().moved.values().map(|(_, new)| new.grpc.clone()).collect()
+    }
+
     /// Remembers the addresses of `--join`, for a time when those of the map fail.
     pub fn set_seeds(&self, seeds: Vec<HostPort>) {
         self.state.send_if_modified(|state| {
