@@ -81,7 +81,7 @@ pub struct Issuer {
 }
 
 /// A key and its certificate in PEM format, for the holder at this position of the record.
-struct Pair {
+pub(crate) struct Pair {
     holder: usize,
     key: String,
     certificate: String,
@@ -288,7 +288,11 @@ impl Authority {
     }
 
     /// Records new certificates, and then writes them to their directories.
-    fn deliver(&self, record: &Record, pairs: &[Pair]) -> Result<Vec<Certificate>, Error> {
+    pub(crate) fn deliver(
+        &self,
+        record: &Record,
+        pairs: &[Pair],
+    ) -> Result<Vec<Certificate>, Error> {
         record.save(&self.ca_dir())?;
         self.write_directories(record, pairs, &self.current_policy())?;
         Ok(pairs.iter().map(|pair| self.describe_newest(&record.holders[pair.holder])).collect())
@@ -510,8 +514,10 @@ impl Authority {
             let holder = &record.holders[pair.holder];
             let dir = self.directory_of(holder);
             let (key_file, certificate_file) = files::key_and_certificate(holder.role);
+            // With both keys in the file, a process can start after a crash at any step.
+            let both = pair.key.clone() + &files::read(&dir.join(key_file)).unwrap_or_default();
             let mut contents = vec![
-                Content::secret(key_file, &pair.key),
+                Content::secret(key_file, &both),
                 Content::public(certificate_file, &pair.certificate),
             ];
             if holder.role.is_process() && !dir.join(POLICY).exists() {
@@ -525,6 +531,9 @@ impl Authority {
                 contents.splice(..0, trust_files(&trust));
             }
             files::replace(&dir, &contents)?;
+            if both != pair.key {
+                files::replace(&dir, &[Content::secret(key_file, &pair.key)])?;
+            }
         }
         files::sync(&self.dir)
     }
@@ -565,7 +574,7 @@ fn admit(
     Ok(index)
 }
 
-fn new_pair(
+pub(crate) fn new_pair(
     signer: &Signer,
     record: &mut Record,
     holder: usize,

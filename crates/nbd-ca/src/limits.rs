@@ -28,6 +28,9 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// faulty process must not renew in a loop. All load balancers share one name.
 pub(crate) const RENEWALS_PER_DAY_MAX: usize = 200;
 
+/// A machine replaces its invalid certificates until one name has this many from the last day.
+pub(crate) const OWN_RENEWALS_PER_DAY_MAX: usize = 10;
+
 /// A client's certificate renews itself until its name has this many newer ones. Then no client
 /// can fill a shared record.
 pub(crate) const CLIENT_RENEWALS_MAX: usize = 20;

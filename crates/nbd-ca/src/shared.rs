@@ -11,6 +11,7 @@
 //! - `forgetting`, `packing`: what leaves the record; the short form of revoked clients.
 //! - `rotation`: the change of the CA.
 //! - `copy`, `merge`: the copy on each machine, and what the cluster takes from it.
+//! - `own_machine`: what a machine signs for itself, without a leader.
 //! - `bundle`: the copy in a Secret of Kubernetes.
 
 mod bundle;
@@ -21,6 +22,7 @@ mod forgetting;
 mod invitations;
 mod machines;
 mod merge;
+mod own_machine;
 mod packing;
 mod revoked_names;
 mod rotation;

@@ -132,7 +132,7 @@ impl Authority {
         )))
     }
 
-    fn stored_certificate(&self, holder: &Holder) -> Option<nbd_tls::Certificate> {
+    pub(super) fn stored_certificate(&self, holder: &Holder) -> Option<nbd_tls::Certificate> {
         let (_, file) = files::key_and_certificate(holder.role);
         nbd_tls::Certificate::from_pem(&files::read(&self.directory_of(holder).join(file)).ok()?)
     }

@@ -619,3 +619,21 @@ fn the_short_form_keeps_each_certificate_and_holds_five_clients_a_day() {
     );
     assert!(AccessRecord::parse(&text.replace(" client:shop ", " client shop ")).is_err());
 }
+
+// Bug: a machine with the CA's key stayed down until a person renewed its certificates.
+#[test]
+fn a_machine_replaces_only_its_invalid_certificates_and_not_in_a_loop() {
+    let cluster = Cluster::new();
+    let ca = &cluster.ca;
+    assert_eq!(ca.renew_invalid().unwrap(), []);
+    let future = Validity::starting(now() + DAY * 50, DAY * 400);
+    for (name, validity) in [("lb.a", Validity::expired()), ("root.a", future)] {
+        ca.renew(&[name], &[], Some(validity)).unwrap();
+        assert_eq!(Vec::from_iter(ca.renew_invalid().unwrap().iter().map(|it| &it.name)), [name]);
+    }
+    for name in ["a", BALANCER, CONTROL, ROOT] {
+        assert_eq!(Tls::open_client(&ca.directory(name)).unwrap().defect(), None, "{name}");
+    }
+    (0..10).for_each(|_| _ = ca.renew(&["a"], &[], Some(Validity::expired())).unwrap());
+    assert!(matches!(ca.renew_invalid(), Err(Error::NotRenewable { .. })));
+}

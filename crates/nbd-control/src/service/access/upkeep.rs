@@ -39,7 +39,8 @@ impl Api {
     pub(crate) async fn keep_access(self: Arc<Self>) {
         let mut logged = None;
         loop {
-            let error = self.align().await.err().map(|failure| failure.0);
+            let renewed = self.renew_invalid().await;
+            let error = renewed.and(self.align().await).err().map(|failure| failure.0);
             if error.is_some() && error != logged {
                 warn!(error, "the CA's directory and the cluster differ: trying again");
             }
@@ -55,6 +56,19 @@ impl Api {
             ca_certificates: access.ca_certificates.clone(),
             revocation_lists: access.revocation_lists.clone(),
         })
+    }
+
+    /// A process renews by a request, for which its certificate must still be valid.
+    async fn renew_invalid(&self) -> Result<(), Failure> {
+        let Some(ca) = self.ca.clone() else { return Ok(()) };
+        let renew = move || match Addresses::load(&ca.directory(ROOT)) {
+            Some(_) => ca.renew_invalid(),
+            None => Ok(Vec::new()),
+        };
+        for new in run_blocking(renew).await? {
+            warn!(name = new.name, "replaced a certificate that was not valid by this clock");
+        }
+        Ok(())
     }
 
     async fn align(&self) -> Result<(), Failure> {

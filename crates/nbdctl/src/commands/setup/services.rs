@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use nbd_ca::Authority;
 use nbd_replica::MissingDisk;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -36,6 +37,10 @@ pub(super) fn start_again(
              `nbdctl invite machine {} --replace`.",
             machine.name
         ));
+    }
+    // A control API that has lost its saved map does not start with an expired certificate.
+    if let Err(error) = Authority::open(&layout.tls()).and_then(|ca| ca.renew_invalid()) {
+        print_err(&format!("warning: cannot check the certificates of this machine: {error}"));
     }
     start(layout, machine, progress)
 }

@@ -1,0 +1,66 @@
+//! What a machine does for its own certificates. It has the CA's key, so it needs no leader.
+//!
+//! Its control API later merges the result into the cluster's record. A machine that has missed its
+//! revocation gains nothing, because processes refuse its names.
+
+use std::time::SystemTime;
+
+use crate::authority::new_pair;
+use crate::limits::{DAY, OWN_RENEWALS_PER_DAY_MAX};
+use crate::record::{Holder, Record};
+use crate::validity::now;
+use crate::{Authority, Certificate, Error, Validity, files};
+
+impl Authority {
+    /// Renews the certificates of this machine that have expired or have not begun, by its clock.
+    /// Returns the new ones.
+    ///
+    /// # Errors
+    /// The CA's files fail, or new certificates were needed too often within a day.
+    pub fn renew_invalid(&self) -> Result<Vec<Certificate>, Error> {
+        let (_lock, record) = self.lock()?;
+        let is_invalid = |holder: &Holder| {
+            self.stored_certificate(holder)
+                .is_some_and(|it| !(it.not_before..it.not_after).contains(&SystemTime::now()))
+        };
+        let mut invalid = self.own_holders(&record);
+        invalid.retain(|index| is_invalid(&record.holders[*index]));
+        for holder in invalid.iter().map(|index| &record.holders[*index]) {
+            // Each attempt costs an entry of the record, also one that a full disk ends.
+            files::check_writable(&self.directory_of(holder))?;
+            let times = holder.certificates.iter().map(|issued| issued.issued_at);
+            let recent = times.filter(|time| (now() - DAY..=now()).contains(time));
+            if recent.count() >= OWN_RENEWALS_PER_DAY_MAX {
+                return Err(Error::NotRenewable {
+                    name: holder.name.clone(),
+                    reason: "it was invalid too often within a day; check the clock and the disk, \
+                             and run `nbdctl ca renew`",
+                });
+            }
+        }
+        if invalid.is_empty() { Ok(Vec::new()) } else { self.renew_holders(record, &invalid) }
+    }
+
+    /// The positions of this machine's holders that are not revoked.
+    pub(super) fn own_holders(&self, record: &Record) -> Vec<usize> {
+        let is_own = |holder: &Holder| {
+            holder.machine().is_some() && !holder.is_revoked() && self.is_here(record, holder)
+        };
+        (0..record.holders.len()).filter(|index| is_own(&record.holders[*index])).collect()
+    }
+
+    fn renew_holders(
+        &self,
+        mut record: Record,
+        holders: &[usize],
+    ) -> Result<Vec<Certificate>, Error> {
+        let mut pairs = Vec::new();
+        for &index in holders {
+            let holder = &record.holders[index];
+            let signer = self.signer_for(&record, holder.role)?;
+            let validity = Validity::starting(now(), holder.lifetime());
+            pairs.push(new_pair(&signer, &mut record, index, validity)?);
+        }
+        self.deliver(&record, &pairs)
+    }
+}
