@@ -5,8 +5,9 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use nbd_ca::Addresses;
-use nbd_tls::{LoadError, Tls};
+use nbd_api::RenewCertificate;
+use nbd_ca::{Addresses, RenewalRequest};
+use nbd_tls::{LoadError, Reason, Tls};
 
 use crate::{Client, Error, Server, requests};
 
@@ -58,6 +59,9 @@ pub fn refresh(dir: &Path, pace: RefreshPace) -> Result<bool, RefreshError> {
     }
     // The answer says whom to trust, so a public CA's certificate for the host is not enough.
     let tls = Tls::open_client(dir)?.only_control_apis();
+    if matches!(tls.defect(), Some(Reason::Expired | Reason::NotYetValid)) {
+        reissue(&tls, server.clone(), pace)?;
+    }
     let connect = |server| Client::with_tls(server, Some(tls.clone())).with_timeout(pace.timeout);
     let client = connect(server);
     let answer = client.ask(&requests::addresses())?;
@@ -77,6 +81,19 @@ pub fn refresh(dir: &Path, pace: RefreshPace) -> Result<bool, RefreshError> {
         connect(server).send(&requests::addresses())?;
     }
     Ok(true)
+}
+
+/// Gets a valid certificate for the present key. The connection presents none.
+fn reissue(tls: &Tls, server: Server, pace: RefreshPace) -> Result<(), RefreshError> {
+    let client = Client::with_tls(server, Some(Tls::pinned(tls.ca_certificates())));
+    let request = RenewalRequest::for_present_key(tls.dir())?;
+    let body = RenewCertificate { request: request.pem().to_owned() };
+    let pem = client.with_timeout(pace.timeout).ask(&requests::reissue_certificate(&body))?;
+    let unusable = |reason: Reason| RefreshError::Renewal(reason.to_string());
+    tls.check_renewed(&pem.certificate).map_err(unusable)?;
+    request.install_client(tls.dir(), &pem.certificate)?;
+    tls.reload();
+    Ok(())
 }
 
 /// A failed attempt counts too, so that an outage does not delay each command.

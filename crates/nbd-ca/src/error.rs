@@ -23,6 +23,8 @@ pub enum Error {
     OtherProject(String),
     #[error("the CA has issued no certificate with the name or serial number {0:?}")]
     Unknown(String),
+    #[error("no valid client has this key: join again, with `nbdctl invite --replace`")]
+    UnknownKey,
     #[error("the certificate of {0:?} is revoked, so it cannot be renewed")]
     Revoked(String),
     #[error("the certificate of {name:?} cannot renew itself: {reason}")]

@@ -38,6 +38,17 @@ impl RenewalRequest {
         Self::of(key)
     }
 
+    /// A request for the key of the client's present certificate in `dir`.
+    pub fn for_present_key(dir: &Path) -> Result<Self, Error> {
+        let (key_file, certificate_file) = files::key_and_certificate(Role::Client);
+        let (path, certificate) = (dir.join(key_file), files::read(&dir.join(certificate_file))?);
+        let blocks = nbd_tls::pem::blocks(&files::read(&path)?).unwrap_or_default();
+        let mut keys = blocks.iter().filter_map(|pem| KeyPair::from_pem(pem).ok());
+        let reason = "it lacks the key of the certificate".to_owned();
+        let key = keys.find(|key| signer::certifies(&certificate, key));
+        Self::of(key.ok_or(Error::Damaged { path, reason })?)
+    }
+
     pub(crate) fn of(key: KeyPair) -> Result<Self, Error> {
         let request = CertificateParams::default().serialize_request(&key);
         let pem = request.and_then(|request| request.pem()).map_err(Error::signing)?;

@@ -7,6 +7,7 @@
 //! - `invitations`, `enrolment`: who may join, and the join.
 //! - `machines`: the four holders of a machine.
 //! - `tokens`, `certificates`: bearer tokens; renewal and revocation.
+//! - `reissue`: the return of a client whose certificate has expired.
 //! - `revoked_names`: the revocation of certificates that the record lacks.
 //! - `forgetting`, `packing`: what leaves the record; the short form of revoked clients.
 //! - `rotation`: the change of the CA.
@@ -24,6 +25,7 @@ mod machines;
 mod merge;
 mod own_machine;
 mod packing;
+mod reissue;
 mod revoked_names;
 mod rotation;
 #[cfg(test)]

@@ -146,6 +146,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(certificates::check, certificates::renew))
         .routes(routes!(invitations::list, invitations::create))
         .routes(routes!(invitations::delete))
+        .routes(routes!(certificates::reissue))
         .routes(routes!(enrolment::public_ca))
         .routes(routes!(enrolment::enrol))
         .routes(routes!(projects::list))

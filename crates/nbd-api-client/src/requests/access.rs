@@ -5,6 +5,7 @@ use nbd_api::access::{
     Rotation,
 };
 use nbd_api::enrolment::{CaKeys, CreateInvitation, Invitation, NewInvitation};
+use nbd_api::{RenewCertificate, RenewedCertificate};
 
 use super::{Deleted, List};
 use crate::{Request, Url};
@@ -46,6 +47,11 @@ pub fn revoke_certificates(name_or_serial: &str) -> Request<Revoked> {
 pub fn revoke_unknown(name_or_serial: &str) -> Request<Revoked> {
     let url = Url::new("/ca/certificates").then(name_or_serial);
     Request::delete(url.with("unknown", true)).repeatable()
+}
+
+/// May be repeated.
+pub fn reissue_certificate(body: &RenewCertificate) -> Request<RenewedCertificate> {
+    Request::post(Url::new("/certificates/reissue"), body).repeatable()
 }
 
 /// May be repeated.

@@ -637,3 +637,26 @@ fn a_machine_replaces_only_its_invalid_certificates_and_not_in_a_loop() {
     (0..10).for_each(|_| _ = ca.renew(&["a"], &[], Some(Validity::expired())).unwrap());
     assert!(matches!(ca.renew_invalid(), Err(Error::NotRenewable { .. })));
 }
+
+#[test]
+fn only_the_newest_key_of_a_valid_client_gets_a_certificate_again() {
+    let mut cluster = Cluster::new();
+    let [web, gone, renewed] = ["web", "gone", "renewed"].map(|name| cluster.add(Client, name));
+    let Cluster { ca, record, .. } = &mut cluster;
+    record.revoke("gone").unwrap();
+    age(record, 250);
+    record.sign_renewal(ca, &certificate(&renewed), RenewalRequest::new().unwrap().pem()).unwrap();
+    age(record, 500);
+    for dir in [&gone, &renewed, &ca.directory(ROOT)] {
+        let request = RenewalRequest::for_present_key(dir).unwrap();
+        assert!(!record.knows_client(request.pem()));
+        assert!(matches!(record.reissue(ca, request.pem()), Err(Error::UnknownKey)));
+    }
+    let request = RenewalRequest::for_present_key(&web).unwrap();
+    for _ in 0..2 {
+        request.install_client(&web, &record.reissue(ca, request.pem()).unwrap()).unwrap();
+        assert_eq!(record.0.holders[4].certificates.len(), 2);
+        assert_eq!(record.0.holders[4].certificates[1].serial, certificate(&web).identity.serial);
+    }
+    assert_eq!(record.expiring_clients(), [("renewed".to_owned(), true)]);
+}

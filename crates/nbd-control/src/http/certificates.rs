@@ -1,4 +1,4 @@
-//! The handlers for `/certificates/renew`.
+//! The handlers below `/certificates`.
 
 use std::sync::Arc;
 
@@ -7,11 +7,12 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use nbd_api::{ProblemType, RenewCertificate, RenewedCertificate};
-use nbd_service::http::PeerCertificate;
+use nbd_service::http::{Encrypted, PeerCertificate};
 use nbd_service::tls::RENEWAL_DUE;
 use nbd_service::workers;
 use nbd_tls::Certificate;
 
+use super::enrolment;
 use super::input::{Body, Params};
 use crate::limits::SIGNING_REQUEST_BYTES_MAX;
 use crate::service::problem::ErrorResponse;
@@ -37,10 +38,7 @@ pub(super) async fn renew(
     params.none()?;
     // This comes first, because even a valid body can exceed what a stranger may send.
     let caller = caller(peer)?;
-    let Body(mut fields) = body?;
-    let request = fields.text("request", 1..=SIGNING_REQUEST_BYTES_MAX);
-    let request = fields.required("request", request);
-    fields.finish()?;
+    let request = signing_request(body?)?;
     let ca = api.authority()?;
     // The verified certificate alone says whose certificate is renewed.
     let certificate = if api.access_record().is_some() {
@@ -73,6 +71,42 @@ pub(super) async fn check(
     };
     let due = workers::run_blocking(check).await?.then_some([(RENEWAL_DUE, "true")]);
     Ok((StatusCode::NO_CONTENT, due, ()).into_response())
+}
+
+/// Replace an expired certificate
+///
+/// For a client that has joined, and is not revoked. It signs the request with the key of its
+/// newest certificate, and gets a valid one for that key. Needs HTTPS, but no token. The limits
+/// are those of a join.
+#[utoipa::path(
+    post, path = "/certificates/reissue", tag = "cluster", operation_id = "reissueCertificate",
+    request_body = RenewCertificate,
+    responses((status = 200, description = "A valid certificate.", body = RenewedCertificate))
+)]
+pub(super) async fn reissue(
+    State(api): State<Arc<Api>>,
+    encrypted: Option<Extension<Encrypted>>,
+    params: Params,
+    body: Result<Body, ErrorResponse>,
+) -> Result<Json<RenewedCertificate>, ErrorResponse> {
+    params.none()?;
+    let record = enrolment::record(&api, encrypted.is_some())?;
+    let request = body.and_then(signing_request);
+    let is_known = request.as_ref().is_ok_and(|request| record.knows_client(request));
+    api.count_enrolment(is_known)?;
+    let request = request?;
+    // A stranger must cause no work for the leader.
+    if !is_known {
+        return Err(nbd_ca::Error::UnknownKey.into());
+    }
+    let changed = api.change_access(move |record, ca| Ok(record.reissue(ca, &request)?));
+    Ok(Json(RenewedCertificate { certificate: changed.await? }))
+}
+
+fn signing_request(Body(mut fields): Body) -> Result<String, ErrorResponse> {
+    let request = fields.text("request", 1..=SIGNING_REQUEST_BYTES_MAX);
+    let request = fields.required("request", request);
+    fields.finish().map(|()| request)
 }
 
 fn caller(peer: Option<Extension<PeerCertificate>>) -> Result<Arc<Certificate>, ErrorResponse> {

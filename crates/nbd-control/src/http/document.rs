@@ -144,7 +144,7 @@ fn declare_problems(method: &str, operation: &mut Value) {
         (413, body),
         (415, body),
         (422, changes),
-        (429, operation["operationId"] == "enrol"),
+        (429, matches!(operation["operationId"].as_str(), Some("enrol" | "reissueCertificate"))),
         (500, true),
         (503, true),
     ];

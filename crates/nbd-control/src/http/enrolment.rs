@@ -103,7 +103,7 @@ pub(super) async fn enrol(
     Ok(Json(enrolled))
 }
 
-fn record(api: &Api, is_encrypted: bool) -> Result<Arc<AccessRecord>, ErrorResponse> {
+pub(super) fn record(api: &Api, is_encrypted: bool) -> Result<Arc<AccessRecord>, ErrorResponse> {
     if !is_encrypted {
         return Err(ErrorResponse::new(ProblemType::TlsRequired, "a join needs HTTPS"));
     }

@@ -542,9 +542,9 @@ fn cancelled() -> Operation {
     }
 }
 
-fn renewal() -> Example {
+fn renewal(operation: &'static str) -> Example {
     let pem = |label| format!("-----BEGIN {label}-----\nMIIB...\n-----END {label}-----\n");
-    example("renewCertificate")
+    example(operation)
         .sends(&RenewCertificate { request: pem("CERTIFICATE REQUEST") })
         .gets(&RenewedCertificate { certificate: pem("CERTIFICATE") })
 }
@@ -646,7 +646,8 @@ pub(super) fn examples() -> Vec<Example> {
         example("getTlsStatus").gets(&tls_status()),
         example("getUpgrade").gets(&blocked_upgrade()),
         example("raiseFormatLevel").gets(&upgrade(2, Vec::new())),
-        renewal(),
+        renewal("renewCertificate"),
+        renewal("reissueCertificate"),
         example("listVolumes").with("sort", "-size").with("limit", 100).gets(&page(listed)),
         example("createVolume").with("Idempotency-Key", "7f2c1f0e").sends(&create).gets(&volume()),
         volumes("getVolume").gets(&details),

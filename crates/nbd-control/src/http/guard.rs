@@ -50,6 +50,7 @@ const ADDRESSES_PATH: &str = "/api/v1/cluster/addresses";
 
 const CA_KEYS_PATH: &str = "/api/v1/ca/keys";
 const ENROL_PATH: &str = "/api/v1/enrol";
+const REISSUE_PATH: &str = "/api/v1/certificates/reissue";
 
 /// The bodies for these routes have secrets, which must not reach the audit log.
 const SECRET_ROUTES: [&str; 2] = ["/api/v1/receivers", "/api/v1/repositories"];
@@ -78,7 +79,10 @@ impl PathClass {
             || is_open_in_console(path)
         {
             Self::Reference
-        } else if matches!(path, RENEWAL_PATH | ENROL_PATH | "/api/v1/ca" | CA_KEYS_PATH) {
+        } else if matches!(
+            path,
+            RENEWAL_PATH | REISSUE_PATH | ENROL_PATH | "/api/v1/ca" | CA_KEYS_PATH
+        ) {
             Self::Credentials
         } else {
             Self::Guarded
@@ -212,7 +216,9 @@ pub(crate) async fn guard(
             let is_open = request.uri().path() == ADDRESSES_PATH;
             known.filter(|_| is_open).map(|it| Some(holder(it))).ok_or(refusal)
         }),
-        PathClass::Credentials if request.uri().path() == ENROL_PATH => Ok(None),
+        PathClass::Credentials if matches!(request.uri().path(), ENROL_PATH | REISSUE_PATH) => {
+            Ok(None)
+        }
         PathClass::Credentials => Ok(certificate(&request).map(holder)),
         PathClass::Probe | PathClass::Reference => Ok(None),
     };

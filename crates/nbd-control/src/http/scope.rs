@@ -76,7 +76,7 @@ impl RouteRule {
             | "/operations/{id}"
             | "/operations/{id}/events" => Some(Self::Project),
             "/certificates/renew" | "/ca/keys" => Some(Self::Process),
-            "/ca" | "/enrol" => Some(Self::Open),
+            "/ca" | "/enrol" | "/certificates/reissue" => Some(Self::Open),
             "/activity"
             | "/balancers"
             | "/notifications/pause"

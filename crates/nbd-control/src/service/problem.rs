@@ -172,9 +172,11 @@ impl From<nbd_ca::Error> for ErrorResponse {
                 );
             }
             E::InvalidName { .. } => ProblemType::Invalid,
-            E::Unknown(_) | E::Revoked(_) | E::NotRenewable { .. } | E::Uninvited(_) => {
-                ProblemType::Forbidden
-            }
+            E::Unknown(_)
+            | E::UnknownKey
+            | E::Revoked(_)
+            | E::NotRenewable { .. }
+            | E::Uninvited(_) => ProblemType::Forbidden,
             E::SimilarName { .. }
             | E::NameTaken { .. }
             | E::OtherProject(_)

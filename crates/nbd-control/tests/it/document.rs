@@ -18,6 +18,7 @@ const OPERATIONS: &[&str] = &[
     "POST /api/v1/ca/rotate",
     "GET /api/v1/certificates/renew",
     "POST /api/v1/certificates/renew",
+    "POST /api/v1/certificates/reissue",
     "GET /api/v1/cluster",
     "PATCH /api/v1/cluster",
     "GET /api/v1/cluster/activity",

@@ -13,8 +13,8 @@ pub(super) const FOLLOW_MAP: &str = "it takes the list from the cluster within s
 /// The most clients that one warning names.
 const NAMES_MAX: usize = 5;
 
-const RENEW_JOINED: &str = "run `nbdctl health` there as the user who has joined; after the \
-    expiry, join again with `nbdctl invite --replace`; if it is gone, run `nbdctl ca revoke NAME`";
+const RENEW_JOINED: &str = "run `nbdctl health` there as the user who has joined, also \
+    after the expiry; if it is gone, run `nbdctl ca revoke NAME`";
 
 const RENEW_ISSUED: &str = "run `nbdctl ca renew NAME` on the machine that has issued it, and \
     copy its TLS directory again; if it is unused, run `nbdctl ca revoke NAME`";

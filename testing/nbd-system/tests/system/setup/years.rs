@@ -36,10 +36,12 @@ mod long {
         let [a, b, c] = three_machines(root.path());
         let ann = Client::join(root.path(), "ann", &a.invite(&["admin", "ann"]));
         a.run(&["ca", "revoke", "ann"]);
+        let me = Client::join(root.path(), "me", &a.invite(&["admin", "me"]));
         for day in [1000, 0] {
             clock.set_day(day);
             wait_for_renewals(&[&a, &b, &c], day);
-            b.run(&["volume", "create", &format!("day{day}"), "--size=1MiB"]);
+            wait_until("the client's certificate", || me.can(&["volume", "list"]));
+            me.run(&["volume", "create", &format!("day{day}"), "--size=1MiB"]);
         }
         assert!(exits(&mut ann.nbdctl(&["volume", "list"]), 5).1.contains("revoked"));
     }
