@@ -37,7 +37,7 @@ pub use flags::{Flags, SERVER_ENV, TLS_ENV, TOKEN_ENV};
 pub use list::{ListScope, Pager};
 pub use options::{SETTING_OPTIONS, parse_bandwidth, set_option};
 pub use outage::{RETRY_DELAY, repeat_in_outage, wait_out};
-pub use refresh::{RefreshError, RefreshPace, refresh};
+pub use refresh::{RefreshError, RefreshPace, refresh, refresh_at};
 pub use request::{Reply, Request};
 pub use resize::ResizeStep;
 pub use server::{AddressList, Server};

@@ -57,6 +57,16 @@ pub fn refresh(dir: &Path, pace: RefreshPace) -> Result<bool, RefreshError> {
     if !begin_attempt(&dir.join(STAMP_FILE), pace.interval).map_err(RefreshError::ReadOnly)? {
         return Ok(false);
     }
+    refresh_at(dir, server, pace).map(|()| true)
+}
+
+/// Like [`refresh`], but asks `server`, and does so at once. This helps if the cluster has left all
+/// stored addresses. Only a control API of the directory's CA is accepted.
+///
+/// # Errors
+/// As for [`refresh`].
+pub fn refresh_at(dir: &Path, server: Server, pace: RefreshPace) -> Result<(), RefreshError> {
+    let Some(known) = Addresses::load(dir) else { return Ok(()) };
     // The answer says whom to trust, so a public CA's certificate for the host is not enough.
     let tls = Tls::open_client(dir)?.only_control_apis();
     if matches!(tls.defect(), Some(Reason::Expired | Reason::NotYetValid)) {
@@ -67,7 +77,15 @@ pub fn refresh(dir: &Path, pace: RefreshPace) -> Result<bool, RefreshError> {
     let answer = client.ask(&requests::addresses())?;
     // A control API that has just started may know no addresses yet.
     let newest = |new: Vec<String>, old: Vec<String>| if new.is_empty() { old } else { new };
-    let (api, nbd) = (newest(answer.api, known.api), newest(answer.nbd, known.nbd));
+    let (mut api, nbd) = (newest(answer.api, known.api.clone()), newest(answer.nbd, known.nbd));
+    // A machine that has moved lists its former address, until shard 0 has a leader.
+    let answering = client.responsive_server()?;
+    let is_answering = |it: &String| {
+        Server::with_tls_at(std::slice::from_ref(it)).is_some_and(|it| it.includes(answering))
+    };
+    if !api.iter().any(is_answering) {
+        api.extend(known.api.into_iter().filter(is_answering));
+    }
     Addresses { api, nbd }.save(dir)?;
     // The trust comes first, because the next CA may sign the new certificate.
     if let Some(trust) = &answer.trust {
@@ -80,7 +98,7 @@ pub fn refresh(dir: &Path, pace: RefreshPace) -> Result<bool, RefreshError> {
         // A change of the CA waits until it has seen the new certificate.
         connect(server).send(&requests::addresses())?;
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Gets a valid certificate for the present key. The connection presents none.

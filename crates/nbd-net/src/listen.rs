@@ -21,6 +21,9 @@ const RETRY: Duration = Duration::from_millis(250);
 /// Interval between warnings while the address is unavailable.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
+const MOVED_HINT: &str =
+    "if a machine of `nbdctl init` has a new address, run `nbdctl join --advertise ADDRESS`";
+
 /// Listens on `address`, a `host:port`; `what` names the service in log lines. Waits until the name
 /// resolves and the machine has the address, which can take minutes after a power failure. `[::]`
 /// means every interface, with IPv6 and IPv4.
@@ -48,7 +51,8 @@ pub async fn listen(what: &str, address: &str) -> io::Result<TcpListener> {
             return Err(reason);
         }
         if logged.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
-            warn!(address, what, %reason, "waiting for the address to listen on");
+            let hint = MOVED_HINT;
+            warn!(address, what, %reason, hint, "waiting for the address to listen on");
             logged = Some(Instant::now());
         }
         sleep(RETRY).await;

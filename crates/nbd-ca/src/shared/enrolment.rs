@@ -188,16 +188,7 @@ impl AccessRecord {
     /// Notes where a holder runs.
     fn settle(&mut self, index: usize, machine: Option<&NewMachine>) -> Result<(), Error> {
         let holder = &mut self.0.holders[index];
-        let address = machine.and_then(|machine| match holder.role {
-            Role::Balancer => Some(machine.nbd.clone()),
-            Role::Control => Some(machine.api.clone()),
-            _ => None,
-        });
-        holder.enrolment = Some(Enrolment {
-            machine: machine.map(|it| it.name.clone()),
-            address,
-            is_unconfirmed: false,
-        });
+        holder.enrol(machine);
         holder.hosts.clear();
         holder.add_hosts(machine.map_or(&[], |machine| &machine.hosts))?;
         holder.add_hosts(&self.0.hosts)
@@ -254,6 +245,19 @@ impl AccessRecord {
             token: None,
             machine: is_machine.then(grant).transpose()?,
         })
+    }
+}
+
+impl Holder {
+    /// Notes the machine of this holder, and its address there.
+    pub(super) fn enrol(&mut self, machine: Option<&NewMachine>) {
+        let address = machine.and_then(|machine| match self.role {
+            Role::Balancer => Some(machine.nbd.clone()),
+            Role::Control => Some(machine.api.clone()),
+            _ => None,
+        });
+        let machine = machine.map(|it| it.name.clone());
+        self.enrolment = Some(Enrolment { machine, address, is_unconfirmed: false });
     }
 }
 

@@ -9,6 +9,7 @@ use nbd_api_client::{ApiResponse, Error, ListScope, RESPONSE_TIMEOUT, Reply, Req
 use nbd_service::tls::LoadError;
 use serde::de::DeserializeOwned;
 
+use super::enrolled::learn_from;
 use super::settings::Settings;
 use super::{explain, is_enrolled, open_tls};
 use crate::failure::Failure;
@@ -105,6 +106,9 @@ impl Client {
 
     pub(super) fn api(&self) -> Result<&nbd_api_client::Client, Error> {
         if let Some(dir) = self.settings.tls.as_deref().filter(|_| self.refreshes) {
+            if self.settings.is_other_server && self.settings.server.is_https() {
+                learn_from(dir, &self.settings.server);
+            }
             open_tls(dir)?;
         }
         self.api.as_ref().map_err(|error| error.clone().into())

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, Once, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use nbd_api_client::{RefreshPace, refresh};
+use nbd_api_client::{RefreshPace, Server, refresh, refresh_at};
 use nbd_ca::Addresses;
 use nbd_tls::{LoadError, Tls};
 
@@ -37,6 +37,12 @@ pub(crate) fn open_tls(dir: &Path) -> Result<Tls, LoadError> {
     let shared = tls.clone();
     _ = thread::Builder::new().name("nbd-refresh".to_owned()).spawn(move || follow(&shared));
     Ok(tls)
+}
+
+/// Takes the cluster's addresses from a server that the user has named, once in a process.
+pub(super) fn learn_from(dir: &Path, server: &Server) {
+    static ASKED: Once = Once::new();
+    ASKED.call_once(|| _ = refresh_at(dir, server.clone(), RefreshPace::COMMAND));
 }
 
 fn follow(tls: &Tls) {

@@ -11,12 +11,18 @@ use nbd_copy::{Failure, FailureKind};
 use nbd_model::SnapshotName;
 use nbd_tls::Reason;
 
+use super::enrolled::is_enrolled;
 use super::settings::Settings;
 use crate::{failure, human, shell};
 
 /// The default ports of `nbdctl` and `nbd-control` differ, and both are promised to stay.
 const HTTP_HINT: &str = "a separate nbd-control listens at its --http address, by default on port \
                          8080; without --server, nbdctl needs `nbd-control --http 127.0.0.1:8090`";
+
+const UNITS_HINT: &str = "on each machine, check `systemctl status nbd-control`";
+
+const MOVED_HINT: &str = "a machine with a new address needs `nbdctl join --advertise ADDRESS`; a \
+                          client learns all addresses from one command with --server ADDRESS:8090";
 
 const VERSION_HINT: &str = "check that --server names a control API of the same version as nbdctl";
 
@@ -191,6 +197,9 @@ fn unexpected_response(response: &ErrorResponse, failure: Failure) -> Failure {
 fn transport_error(settings: &Settings, error: &TransportError, failure: Failure) -> Failure {
     if let Some(refusal) = error.tls_refusal() {
         return tls_error(settings, refusal.reason, failure);
+    }
+    if settings.tls.as_deref().is_some_and(is_enrolled) && !settings.is_other_server {
+        return failure.hint(UNITS_HINT).hint(MOVED_HINT);
     }
     match &error.cause {
         ureq::Error::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {

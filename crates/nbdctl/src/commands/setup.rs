@@ -4,6 +4,7 @@
 //! settings, and start the services. Each step can be repeated after a crash.
 //!
 //! - `init`, `join`: the order of the steps.
+//! - `change`: gives a machine a new address, port or data directory.
 //! - `leave`, `standing`: undo a setup, unless the cluster needs the machine.
 //! - `installation`: installs the program and its units, if no package has done so.
 //! - `progress`: the file that records the finished steps.
@@ -15,6 +16,7 @@
 //! - `summary`: what the commands print.
 
 mod address;
+mod change;
 mod env_file;
 pub(super) mod files;
 mod first_start;

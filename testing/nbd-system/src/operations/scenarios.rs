@@ -28,6 +28,10 @@ pub const SCENARIOS: &[Scenario] = &[
         ..scenario("joined-disk", &[(joined::DISK, 2)], joined::replace_disk)
     },
     Scenario {
+        set_up: joined::set_up,
+        ..scenario("joined-addresses", &[(joined::ADDRESS, 2)], joined::change_addresses)
+    },
+    Scenario {
         programs: &["userdel"],
         set_up: leave::set_up,
         ..scenario("leave", &[(leave::LEAVE, 1)], leave::return_to_clean_machines)

@@ -10,6 +10,7 @@ mod killed;
 mod leave;
 mod losses;
 mod machines;
+mod moves;
 mod releases;
 mod restart;
 mod rotation;

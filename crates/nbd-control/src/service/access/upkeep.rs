@@ -103,7 +103,13 @@ impl Api {
         let is_aligned = run_blocking(move || {
             let mut noted = AccessRecord::clone(&record);
             note_removals(&mut noted, &map);
-            if noted == *record { ca.store_copy(&record) } else { Ok(false) }
+            let is_aligned = noted == *record && ca.store_copy(&record)?;
+            // Until then, the record may still have the former address of this machine.
+            let dir = ca.directory(ROOT);
+            if is_aligned && Addresses::load(&dir).is_some() {
+                record.addresses().save(&dir)?;
+            }
+            Ok::<_, Failure>(is_aligned)
         });
         if !is_aligned.await? {
             // Each change first merges the copy, and revokes the nodes that have left.
@@ -142,7 +148,6 @@ impl Api {
                 return Ok(None);
             };
             install_trust(&dir, &trust)?;
-            record.addresses().save(&dir)?;
             let own =
                 Tls::open_client(&dir).map_err(|error| Failure(error.to_string()))?.certificate();
             Ok::<_, Failure>(

@@ -47,6 +47,17 @@ pub(super) fn check(host: &str, contacts: &[String]) -> Result<(), Failure> {
     Err(Failure::usage(problem).hint(HINT))
 }
 
+/// Whether `host` is an IP address that this machine does not have.
+pub(super) fn is_lost(host: &str) -> bool {
+    host.parse().is_ok_and(own_address::is_gone)
+}
+
+/// Whether all `contacts` lead to this machine, although they are not on loopback.
+pub(super) fn are_own(contacts: &[String]) -> bool {
+    let is_own = |it: &String| !is_loopback(it) && resolve(it).into_iter().any(own_address::is_own);
+    contacts.iter().all(is_own)
+}
+
 /// `host` has no brackets.
 pub(super) fn with_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }

@@ -9,13 +9,14 @@ use super::installation::Installation;
 use super::layout::{self, Layout};
 use super::machine::MachineFlags;
 use super::progress::{Progress, Stage};
+use super::services::Majority;
 use super::{first_start, services, settings};
 use crate::failure::Failure;
 
 pub(crate) const HELP: &str = "\
 The command prints the line with which further machines join. It can be repeated: on a machine that
-is set up, it only starts the services. Without the package, it installs this program and its units
-in /usr/local. `nbdctl leave` undoes the setup.
+is set up, it applies new flags, and starts the services. Without the package, it installs this
+program and its units in /usr/local. `nbdctl leave` undoes the setup.
 
 Examples:
   nbdctl init prod
@@ -41,17 +42,18 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     nbd_ca::check_cluster(cluster).map_err(|error| Failure::usage(error.to_string()))?;
     let layout = Layout::of_machine(args.dir.as_deref())?;
     let earlier = Progress::load(&layout)?;
-    let installation = Installation::plan(&layout)?;
     if earlier.as_ref().is_some_and(|earlier| !may_continue(earlier, cluster)) {
         return Err(layout::other_cluster(&Progress::path(&layout)));
     }
+    if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.stage >= Stage::Configured) {
+        return services::repeat(&layout, &args.machine, earlier);
+    }
+    if !args.machine.peers.is_empty() {
+        return Err(Failure::usage("a new cluster has no other machine; remove --peer"));
+    }
+    let installation = Installation::plan(&layout)?;
     let known = earlier.as_ref().and_then(|earlier| earlier.machine.as_ref());
     let machine = args.machine.resolve(&layout, known, &[])?;
-    if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.stage >= Stage::Configured) {
-        let _lock = Progress::lock(&layout, Some(earlier))?;
-        installation.complete()?;
-        return services::start_again(&layout, &machine, earlier);
-    }
     if let Some(known) = known {
         machine.check_certified_as(known)?;
     }
@@ -72,6 +74,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         name: machine.name.clone(),
         nodes: Vec::new(),
         machine: Some(machine.clone()),
+        former: None,
         may_delete_data: false,
     };
     progress.save(&layout, stage)?;
@@ -84,7 +87,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     progress.cluster_id = Some(first_start::form(&layout, &machine, &args.cluster)?.to_string());
     settings::write_services(&layout, &machine, &progress)?;
     progress.save(&layout, Stage::Configured)?;
-    services::start(&layout, &machine, &progress)
+    services::start(&layout, &machine, &progress, Majority::Expected)
 }
 
 /// An unfinished `join` must not turn into a second cluster of the same name.

@@ -20,29 +20,35 @@ use super::installation::Installation;
 use super::layout::{self, Layout};
 use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
-use super::{files, first_start, services, settings, standing, summary, systemd};
+use super::services::Majority;
+use super::{address, change, files, first_start, services, settings, standing, summary, systemd};
 use crate::commands::up::{print_err, print_out};
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, UNAVAILABLE};
 
 pub(crate) const HELP: &str = "\
 `nbdctl init` and `nbdctl invite` print the token. The command can be repeated: on a machine that is
-set up, it only starts the services. Without the package, it installs this program and its units in
-/usr/local. `nbdctl leave` undoes the setup.
+set up, it needs no token, applies new flags, and starts the services. Without the package, it
+installs this program and its units in /usr/local. `nbdctl leave` undoes the setup.
 
 Examples:
   nbdctl join cb1-...
   nbdctl join cb1-... --zone rack2 --data-dir /srv/cinderblock
-  nbdctl join - < token.txt";
+  nbdctl join - < token.txt
+  nbdctl join --advertise 10.0.1.2 --peer 10.0.1.1";
 
 /// Far more than a token with five of the longest host names.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;
+
+/// Virtual machines often get the same address, each behind its own NAT.
+const OWN_ADDRESS_HINT: &str = "the token has an address of this machine: on the inviting one, run \
+    `nbdctl join --advertise ADDRESS` with an address that others reach, and invite again";
 
 /// Flags of `nbdctl join`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The token of an invitation. `-` reads it from standard input, which hides it from `ps`.
-    #[arg(required = true)]
+    /// A machine that is set up needs none.
     token: Vec<String>,
 
     /// Keep all files in this directory. Needs neither root nor systemd. A machine then runs in the
@@ -70,6 +76,9 @@ struct Joining {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+    if args.token.is_empty() {
+        return repeat(args);
+    }
     let text = token_text(&args.token)?;
     let token = text.parse::<JoinToken>().map_err(|error| bad_token(error.to_string()))?;
     let cluster_id = ClusterId::from_bytes(&token.cluster_id)
@@ -112,6 +121,16 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     if is_machine { joining.add_machine(&args.machine) } else { joining.add_client() }
 }
 
+fn repeat(args: &Args) -> Result<(), Failure> {
+    let layout = Layout::of_machine(args.dir.as_deref());
+    let earlier = layout.as_ref().ok().map(Progress::load).transpose()?.flatten();
+    match earlier.filter(|it| it.stage >= Stage::Configured && it.machine.is_some()) {
+        Some(progress) => services::repeat(&layout?, &args.machine, &progress),
+        None => Err(Failure::usage("no machine is set up here, so the command needs a token")
+            .hint("`nbdctl invite` prints one; on a machine that is set up, use sudo or --dir")),
+    }
+}
+
 impl Joining {
     fn add_machine(&self, flags: &MachineFlags) -> Result<(), Failure> {
         let layout = &self.layout;
@@ -129,18 +148,18 @@ impl Joining {
         let _lock = Progress::lock(layout, self.earlier.as_ref())?;
         let mut progress = self.certify(Some(&machine))?;
         if progress.stage >= Stage::Configured {
-            return services::start_again(layout, &machine, &progress);
+            return services::start_again(layout, &machine, &flags.peers, progress);
         }
-        if let Some(certified) = progress.machine.replace(machine.clone()) {
-            machine.check_certified_as(&certified)?;
-        }
+        change::begin(layout, &machine, &flags.peers, &mut progress)?;
+        change::certify(layout, &progress)?;
+        progress.former = None;
         if layout.uses_systemd() && known.is_some() {
             systemd::systemctl(&["stop"], &systemd::units(&machine))?;
         }
         first_start::register(layout, &machine, &progress)?;
         settings::write_services(layout, &machine, &progress)?;
         progress.save(layout, Stage::Configured)?;
-        services::start(layout, &machine, &progress)
+        services::start(layout, &machine, &progress, Majority::Expected)
     }
 
     fn add_client(&self) -> Result<(), Failure> {
@@ -192,7 +211,7 @@ impl Joining {
         });
         let enrolled = match enrol(&self.token, applicant.requests(), application.clone()) {
             Ok(enrolled) => enrolled,
-            Err(error) => return self.refused(error),
+            Err(error) => return self.refused(error, machine),
         };
         // Only now, so that a refused join installs nothing.
         self.installation.complete()?;
@@ -216,14 +235,18 @@ impl Joining {
             name: enrolled.name.clone(),
             nodes: nodes.filter(|address| !own.contains(address)).cloned().collect(),
             machine: machine.cloned(),
+            former: None,
             may_delete_data: false,
         }
     }
 
-    fn refused(&self, error: EnrolError) -> Result<Progress, Failure> {
+    fn refused(&self, error: EnrolError, machine: Option<&Machine>) -> Result<Progress, Failure> {
         let failure = match error {
             EnrolError::Denied(why) => Failure::new(NOT_ALLOWED, why),
             EnrolError::Conflict(why) => Failure::new(CONFLICT, why),
+            EnrolError::Unavailable(why) if address::are_own(&self.token.addresses) => {
+                Failure::new(UNAVAILABLE, why).hint(OWN_ADDRESS_HINT)
+            }
             EnrolError::Unavailable(why) => Failure::new(UNAVAILABLE, why),
             EnrolError::Invalid(why) => Failure::usage(why),
         };
@@ -235,8 +258,12 @@ impl Joining {
                 files::remove_if_empty(directory);
             }
         }
-        // Without an answer, the cluster may have revoked the present certificates.
-        let may_start = |it: &&Progress| it.machine.is_some() && failure.code() != UNAVAILABLE;
+        // Without an answer, the cluster may have revoked the present certificates. But a new
+        // address may be the very reason that no machine answers.
+        let has_moved = |known: &Machine| machine.is_some_and(|it| it.host != known.host);
+        let may_start = |it: &&Progress| {
+            it.machine.as_ref().is_some_and(|it| failure.code() != UNAVAILABLE || has_moved(it))
+        };
         let Some(earlier) = self.certified().filter(may_start) else { return Err(failure) };
         let name = &earlier.name;
         if standing::is_revoked(&self.layout, name, &self.token.addresses) {

@@ -9,12 +9,14 @@ use nbd_log::io::FileDisk;
 use nbd_model::{ClusterMap, NodeName, Zone};
 use nbd_replica::UnencryptedDisk;
 use nbd_service::HostPort;
+use nbd_service::cluster::JOINED_GRPC_PORT;
 use nbd_store::Identity;
 use serde::{Deserialize, Serialize};
 
 use super::address::{self, with_port};
 use super::files::Account;
 use super::layout::{self, Layout};
+use super::progress::Progress;
 use super::settings;
 use crate::commands::up::check_ports;
 use crate::data_dir::stored_map;
@@ -42,6 +44,11 @@ pub(super) struct MachineFlags {
     /// A further name or address for the certificates, such as a floating address. Can be repeated.
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
+
+    /// The address of another machine, if the addresses that this one knows have all changed. Give
+    /// each machine the same one. The default port is 11002.
+    #[arg(long = "peer", value_name = "HOST[:PORT]", value_parser = parse_peer)]
+    pub(super) peers: Vec<String>,
 
     /// The rack or room of this machine. Copies go to different zones. Default: a zone of its own.
     #[arg(long, value_name = "NAME")]
@@ -153,7 +160,12 @@ impl MachineFlags {
             machine.zone = Some(zone.to_string());
         }
         if let Some(data_dir) = &self.data_dir {
-            machine.data_dir = layout::plain_path(data_dir)?;
+            let data_dir = layout::plain_path(data_dir)?;
+            // A script that repeats its flags must not undo a move that a variable has made.
+            let is_repeated = Progress::recorded_data_dir(layout)?.as_ref() == Some(&data_dir);
+            if !is_repeated || earlier.is_none_or(|it| it.identity().is_none()) {
+                machine.data_dir = data_dir;
+            }
         }
         machine.require_encrypted_disk =
             self.require_encrypted_disk.or(machine.require_encrypted_disk);
@@ -273,10 +285,8 @@ impl Machine {
             return Ok(());
         }
         let message = "an earlier run has fixed --advertise, --host, --nbd and --api";
-        Err(Failure::new(CONFLICT, message).hint(format!(
-            "leave these flags out, or join with the token of `nbdctl invite machine {} --replace`",
-            self.name
-        )))
+        Err(Failure::new(CONFLICT, message)
+            .hint("complete the setup without these flags, and then repeat the command with them"))
     }
 
     /// Skips the ports that the services of this machine may have from an `earlier` run.
@@ -346,6 +356,11 @@ impl Machine {
         }
         Ok(())
     }
+}
+
+fn parse_peer(text: &str) -> Result<String, String> {
+    let address = HostPort::parse_with_default(text, JOINED_GRPC_PORT);
+    address.map(|it| it.to_string()).map_err(|error| error.to_string())
 }
 
 fn canonical(host: &str) -> Result<String, Failure> {

@@ -42,10 +42,13 @@ pub(super) struct Progress {
     pub(super) invitation: Option<String>,
     /// Of the machine or client.
     pub(super) name: String,
-    /// The gRPC addresses of the other nodes at the time of the join.
+    /// The gRPC addresses of the other nodes at the time of the join, and those of `--peer`.
     pub(super) nodes: Vec<String>,
     /// `None` for a client.
     pub(super) machine: Option<Machine>,
+    /// The settings before a change that is not complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) former: Option<Machine>,
     /// Whether `nbdctl leave` has found that the data may go. Without its keys, a repeated command
     /// cannot ask the cluster again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -68,6 +71,7 @@ impl Progress {
         };
         // The operator may have moved the data since.
         if progress.stage >= Stage::Configured
+            && progress.former.is_none()
             && let Some(machine) = &mut progress.machine
             && let Some(data_dir) = settings::data_dir(layout, &machine.name)?
         {
@@ -104,6 +108,16 @@ impl Progress {
 
     pub(super) fn finish_leaving(layout: &Layout) -> anyhow::Result<()> {
         files::remove(&layout.config.join(LEAVING_FILE))
+    }
+
+    pub(super) fn add_nodes(&mut self, addresses: &[String]) {
+        self.nodes.retain(|known| !addresses.contains(known));
+        self.nodes.splice(..0, addresses.iter().cloned());
+    }
+
+    /// The data directory of the last `init` or `join`, even if a variable names another one since.
+    pub(super) fn recorded_data_dir(layout: &Layout) -> anyhow::Result<Option<PathBuf>> {
+        Ok(Self::read(&Self::path(layout))?.and_then(|it| it.machine).map(|it| it.data_dir))
     }
 
     /// How to ask the recorded nodes, and those at the `further` addresses, for the map.

@@ -8,10 +8,11 @@ use nbd_replica::MissingDisk;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::installation::Installation;
 use super::layout::Layout;
-use super::machine::Machine;
+use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
-use super::{settings, summary, systemd};
+use super::{address, change, settings, summary, systemd};
 use crate::commands::up::machine::MachineService;
 use crate::commands::up::{self, is_ready, print_err, print_out};
 use crate::failure::{Failure, UNAVAILABLE};
@@ -24,25 +25,48 @@ const CATCH_UP_GRACE: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Starts a machine that is set up. `wanted` has the flags of this run, which change nothing.
-pub(super) fn start_again(
+/// Whether a start must lead to a cluster that serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Majority {
+    Expected,
+    /// The operator may be about to bring the other machines back, one after the other.
+    MayBeMissing,
+}
+
+/// Repeats `init` or `join` on a machine that is set up, without asking the cluster.
+pub(super) fn repeat(
     layout: &Layout,
-    wanted: &Machine,
+    flags: &MachineFlags,
     progress: &Progress,
 ) -> Result<(), Failure> {
-    let machine = progress.machine.as_ref().unwrap_or(wanted);
-    if machine != wanted {
+    let installation = Installation::plan(layout)?;
+    let machine = flags.resolve(layout, progress.machine.as_ref(), &progress.nodes)?;
+    let _lock = Progress::lock(layout, Some(progress))?;
+    installation.complete()?;
+    start_again(layout, &machine, &flags.peers, progress.clone())
+}
+
+/// Starts a machine that is set up, with the settings `machine` of this run.
+pub(super) fn start_again(
+    layout: &Layout,
+    machine: &Machine,
+    peers: &[String],
+    mut progress: Progress,
+) -> Result<(), Failure> {
+    let is_changed = change::apply(layout, machine, peers, &mut progress)?;
+    if address::is_lost(&machine.host) {
         print_err(&format!(
-            "warning: this machine keeps its settings. To change them, join with the token of \
-             `nbdctl invite machine {} --replace`.",
-            machine.name
+            "warning: this machine lacks its address {}, and waits for it. If it has a new one, \
+             run `nbdctl join --advertise ADDRESS`.",
+            machine.host
         ));
     }
     // A control API that has lost its saved map does not start with an expired certificate.
     if let Err(error) = Authority::open(&layout.tls()).and_then(|ca| ca.renew_invalid()) {
         print_err(&format!("warning: cannot check the certificates of this machine: {error}"));
     }
-    start(layout, machine, progress)
+    let majority = if is_changed { Majority::MayBeMissing } else { Majority::Expected };
+    start(layout, machine, &progress, majority)
 }
 
 /// With systemd, returns once the machine serves. Otherwise runs until a signal arrives.
@@ -50,6 +74,7 @@ pub(super) fn start(
     layout: &Layout,
     machine: &Machine,
     progress: &Progress,
+    majority: Majority,
 ) -> Result<(), Failure> {
     let [_, _, node_http] = machine.node_addresses();
     let service = |program: &'static str, files: &[&str], http: String| {
@@ -68,13 +93,13 @@ pub(super) fn start(
     let runtime = runtime.context("start the runtime")?;
     let result = runtime.block_on(async {
         if layout.uses_systemd() {
-            start_units(machine, &services).await?;
-            return finish(layout, machine, progress).await;
+            let serves = start_units(machine, &services, majority).await?;
+            return finish(layout, machine, progress, serves).await;
         }
         machine.check_ports(None)?;
         let welcome = async {
-            serving(&services).await;
-            finish(layout, machine, progress).await?;
+            let serves = serving(&services, majority).await;
+            finish(layout, machine, progress, serves).await?;
             print_out("Press Ctrl-C to stop this machine. The same command starts it again.\n");
             Ok(())
         };
@@ -85,34 +110,51 @@ pub(super) fn start(
     result
 }
 
-async fn start_units(machine: &Machine, services: &[MachineService; 3]) -> Result<(), Failure> {
+async fn start_units(
+    machine: &Machine,
+    services: &[MachineService; 3],
+    majority: Majority,
+) -> Result<bool, Failure> {
     let units = systemd::units(machine);
     let enabled = systemd::enable(&units);
     if let Some(missing) = MissingDisk::detect(&machine.data_dir, Some(&machine.node()?)) {
         return Err(Failure::new(UNAVAILABLE, missing.to_string()));
     }
     enabled?;
-    timeout(START_TIMEOUT, serving(services)).await.map_err(|_| {
+    timeout(START_TIMEOUT, serving(services, majority)).await.map_err(|_| {
         Failure::new(UNAVAILABLE, "the services are enabled, but do not serve yet")
             .hint(format!("see why with `journalctl -u {}`", units.join(" -u ")))
     })
 }
 
-async fn serving([balancer, control, node]: &[MachineService; 3]) {
+/// Returns `false` if only the node runs, and the majority may be missing.
+async fn serving([balancer, control, node]: &[MachineService; 3], majority: Majority) -> bool {
     let began = Instant::now();
     loop {
         let has_node = is_ready(&node.http).await
             || (began.elapsed() >= CATCH_UP_GRACE && TcpStream::connect(&node.http).await.is_ok());
         if has_node && is_ready(&balancer.http).await && is_ready(&control.http).await {
-            return;
+            return true;
+        }
+        if has_node && majority == Majority::MayBeMissing && began.elapsed() >= CATCH_UP_GRACE {
+            return false;
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn finish(layout: &Layout, machine: &Machine, progress: &Progress) -> Result<(), Failure> {
+async fn finish(
+    layout: &Layout,
+    machine: &Machine,
+    progress: &Progress,
+    serves: bool,
+) -> Result<(), Failure> {
     let (layout, machine, mut progress) = (layout.clone(), machine.clone(), progress.clone());
     let task = tokio::task::spawn_blocking(move || -> Result<(), Failure> {
+        if !serves {
+            print_out(&summary::without_majority(&layout, &machine, &progress));
+            return Ok(());
+        }
         print_out(&summary::of_machine(&layout, &machine, &progress)?);
         if progress.stage < Stage::Finished {
             progress.save(&layout, Stage::Finished)?;

@@ -85,7 +85,9 @@ pub(super) fn write_access(
     // The plugin takes the current addresses from the TLS directory.
     let mut docker = vec![(TLS_ENV, text(&tls))];
     docker.extend(enrolled.and_then(|it| it.project.clone()).map(|it| ("NBD_DOCKER_PROJECT", it)));
-    let mut table = toml::Table::new();
+    // A change of the machine keeps the operator's other keys.
+    let present = files::read(&layout.nbdctl_file())?.filter(|_| enrolled.is_none());
+    let mut table: toml::Table = present.and_then(|text| text.parse().ok()).unwrap_or_default();
     table.insert("server".to_owned(), servers.into());
     table.insert("nbd".to_owned(), nbd.into());
     table.insert("tls".to_owned(), text(&tls).into());

@@ -68,6 +68,17 @@ pub(super) fn of_machine(
     Ok(format!("{place}\n{console}\n{survives}\n"))
 }
 
+pub(super) fn without_majority(layout: &Layout, machine: &Machine, progress: &Progress) -> String {
+    let (Machine { name, host, .. }, nbdctl) = (machine, nbdctl(layout));
+    let [_, grpc, _] = machine.node_addresses();
+    format!(
+        "{name} ({host}) runs, and waits for the other machines of cluster {}.\n\
+         On each one with a new address, run: nbdctl join --advertise ADDRESS --peer {grpc}\n\
+         Then check `{nbdctl} health`.\n",
+        progress.cluster
+    )
+}
+
 /// A further line, if the node cannot use its whole disk.
 fn data_limit(data_dir: &Path) -> Option<String> {
     let limit = human::amount(FileDisk::open(data_dir).ok()?.data_limit().ok()??);

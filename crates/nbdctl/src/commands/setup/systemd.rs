@@ -69,13 +69,18 @@ pub(super) fn disable(unit: &str) -> Result<()> {
     for wants in WANTS {
         files::remove(&Path::new(UNITS).join(wants).join(unit))?;
     }
-    let state = run("systemctl", &["show", "--value", "--property=ActiveState", unit])?;
-    if !matches!(state.as_str(), "inactive" | "failed") {
+    if is_active(unit)? {
         run("systemctl", &["stop", unit])?;
     }
     // This fails for a unit that has not failed, because systemd has then forgotten it.
     let _ = run("systemctl", &["reset-failed", unit]);
     Ok(())
+}
+
+/// Whether the unit runs, or is about to start or to stop.
+pub(super) fn is_active(unit: &str) -> Result<bool> {
+    let state = run("systemctl", &["show", "--value", "--property=ActiveState", unit])?;
+    Ok(!matches!(state.as_str(), "inactive" | "failed"))
 }
 
 pub(super) fn units(machine: &Machine) -> [String; 3] {

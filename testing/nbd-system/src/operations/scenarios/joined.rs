@@ -17,6 +17,7 @@ const INVITE: &str = "Invitations";
 const REVOKE: &str = "Revoke a certificate";
 const RENEW: &str = "Renew certificates";
 const RESTART: &str = "Restart the cluster";
+pub(super) const ADDRESS: &str = "Change an address";
 pub(super) const DISK: &str = "Replace a disk";
 
 /// The sections of [`set_up`] and [`outlive_first_machine`].
@@ -107,6 +108,33 @@ pub(super) fn replace_disk(site: &mut Site) {
     assert_voters(site.first(), THREE);
     site.transfer(0, "nbd-1-3");
     site.final_address = "10.0.0.3";
+}
+
+/// One machine moves with its data directory, and then all move at once.
+pub(super) fn change_addresses(site: &mut Site) {
+    let give_address = |site: &mut Site, name, last| {
+        site.machine_mut(name).power_off();
+        site.machine_mut(name).address = [0, last];
+        site.machine_mut(name).boot();
+    };
+    give_address(site, "nbd-1-3", 33);
+    site.follow(ADDRESS, 0);
+    site.machine("nbd-1-3").run(
+        "systemctl stop nbd-replica@$NODE
+        cp -r /var/lib/cinderblock/$NODE /var/lib/moved
+        nbdctl join --data-dir /var/lib/moved
+        find /var/lib/cinderblock/$NODE -mindepth 1 -delete
+        nbdctl health --wait",
+    );
+    site.transfer(0, "nbd-1-3");
+    site.clients.make_progress();
+
+    site.clients.abandon_at(|_| true);
+    THREE.into_iter().zip(41..).for_each(|(name, last)| give_address(site, name, last));
+    site.follow(ADDRESS, 1);
+    site.machine("client-1").run(&format!("nbdctl export {QUIET_VOLUME} /tmp/copy.img"));
+    assert_voters(site.first(), THREE);
+    site.final_address = "10.0.0.42";
 }
 
 fn add_job(machine: &Machine) {

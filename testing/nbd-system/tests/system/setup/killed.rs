@@ -6,9 +6,9 @@
 mod long {
     use std::fs;
 
-    use nbd_testkit::{require_tools, without_settings};
+    use nbd_testkit::{require_tools, wait_until, without_settings};
 
-    use crate::setup::support::{Machine, Member as _, SMALL_NODE};
+    use crate::setup::support::{Machine, Member as _, SMALL_NODE, Sample};
 
     /// The keys, certificates and settings of a machine are more files than this.
     const WRITES_MIN: u32 = 15;
@@ -41,6 +41,24 @@ mod long {
             a.run(&["volume", "create", "vol1", "--size=1MiB"]);
             wipe(&mut a);
             write += 1;
+        }
+    }
+
+    #[test]
+    fn a_new_address_can_be_repeated_after_each_write() {
+        require_tools!("strace");
+        let root = tempfile::tempdir().unwrap();
+        let mut a = Machine::init(root.path(), "a");
+        let sample = Sample::store(&a);
+        for (write, host) in (1..).zip(["127.0.0.2", "127.0.0.1"].into_iter().cycle()) {
+            a.kill();
+            a.host = host;
+            if !is_killed_at(write, &mut a, &["join"]) {
+                break;
+            }
+            a.start_with(&["join"]);
+            wait_until("the address", || a.json(&["ca", "list"])[1]["hosts"][0] == host);
+            sample.check(&a);
         }
     }
 

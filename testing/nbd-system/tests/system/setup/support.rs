@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use nbd_testkit::process::{GroupGuard, Signal, send_signal};
-use nbd_testkit::{free_port, nbdctl, nbdctl_at, wait_until};
+use nbd_testkit::{free_port, nbdctl, nbdctl_at, noise, wait_until};
 use serde_json::Value;
 
 use super::clock;
@@ -80,6 +80,8 @@ pub(crate) trait Member {
 pub(crate) struct Machine {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
+    /// An address on loopback, for `--advertise`.
+    pub(crate) host: &'static str,
     /// The NBD port of the load balancer.
     pub(crate) nbd: u16,
     /// The port of the control API.
@@ -100,6 +102,24 @@ pub(crate) struct Client {
     pub(crate) dir: PathBuf,
 }
 
+/// A volume with known content.
+pub(crate) struct Sample(Vec<u8>);
+
+impl Sample {
+    pub(crate) fn store(member: &impl Member) -> Self {
+        let (image, data) = (member.dir().with_extension("image"), noise(1, 1 << 20));
+        fs::write(&image, &data).unwrap();
+        member.run(&["import", image.to_str().unwrap(), "sample", "--create"]);
+        Self(data)
+    }
+
+    /// Reads the volume over NBD.
+    #[track_caller]
+    pub(crate) fn check(&self, member: &impl Member) {
+        assert!(exits(&mut member.nbdctl(&["export", "sample", "-"]), 0).0 == self.0);
+    }
+}
+
 /// The machines `a`, `b` and `c` of the cluster `prod`, once they hold three copies.
 pub(crate) fn three_machines(root: &Path) -> [Machine; 3] {
     let a = Machine::init(root, "a");
@@ -114,6 +134,7 @@ impl Machine {
         Self {
             name: name.to_owned(),
             dir: root.join(name),
+            host: "127.0.0.1",
             nbd: free_port(),
             api: free_port(),
             other_ports: std::array::from_fn(|_| free_port()),
@@ -143,7 +164,7 @@ impl Machine {
         command.args(arguments).arg("--dir").arg(&self.dir).envs(SMALL_NODE);
         command.envs(self.variables.iter().copied());
         clock::follow(&mut command, &self.dir);
-        command.args(["--node", &self.name, "--advertise=127.0.0.1"]);
+        command.args(["--node", &self.name, "--advertise", self.host]);
         let flags = ["nbd", "api", "http", "nbd-port", "grpc-port", "http-port"];
         let ports = [self.nbd, self.api].into_iter().chain(self.other_ports);
         command.args(flags.iter().zip(ports).map(|(flag, port)| format!("--{flag}={port}")));
@@ -200,6 +221,11 @@ impl Machine {
     /// The standard error since the last start, with the logs of the services.
     pub(crate) fn errors(&self) -> String {
         fs::read_to_string(self.dir.with_extension("err")).unwrap_or_default()
+    }
+
+    /// The flag with which another machine finds this one.
+    pub(crate) fn as_peer(&self) -> String {
+        format!("--peer={}:{}", self.host, self.other_ports[2])
     }
 
     /// The token for machines that `init` has printed.

@@ -23,6 +23,11 @@ fn a_joined_machine_waits_for_its_disk_or_for_an_invitation() {
 }
 
 #[test]
+fn joined_machines_change_their_addresses() {
+    run("joined-addresses");
+}
+
+#[test]
 fn one_copied_program_sets_machines_up_and_cleans_them() {
     run("leave");
 }

@@ -1,0 +1,95 @@
+//! Machines get new addresses and data directories, also while their cluster is down.
+
+use std::fs::{self, File};
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use nbd_testkit::{nbdctl, wait_until};
+
+use super::bad_input::refuses;
+use super::support::{Client, Machine, Member as _, Sample};
+use crate::tls::https::flag;
+use crate::up::support::exits;
+
+#[test]
+fn a_single_machine_takes_a_new_address_and_a_client_learns_it() {
+    let root = tempfile::tempdir().unwrap();
+    let mut a = Machine::init(root.path(), "a");
+    let me = Client::join(root.path(), "me", &a.invite(&["admin", "me"]));
+    let sample = Sample::store(&a);
+    a.stop();
+
+    a.host = "127.0.0.2";
+    a.start_with(&["join"]);
+    sample.check(&a);
+    wait_until("the new address in the record and the map", || {
+        a.run(&["ca", "list", "--json"]).contains(a.host)
+            && a.json(&["node", "show", "a"])["grpc"].as_str().unwrap().starts_with(a.host)
+    });
+    refuses(&mut me.nbdctl(&["volume", "list"]), 4, "--server ADDRESS");
+    me.run(&["volume", "list", &format!("--server={}:{}", a.host, a.api)]);
+    sample.check(&me);
+    Client::join(root.path(), "web", &a.invite(&["client", "web"]));
+    refuses(nbdctl().args(["join", "--dir"]).arg(&me.dir), 64, "needs a token");
+}
+
+#[test]
+fn a_machine_takes_only_the_newest_copy_of_its_data() {
+    let root = tempfile::tempdir().unwrap();
+    let mut a = Machine::init(root.path(), "a");
+    let sample = Sample::store(&a);
+    a.stop();
+    let [old, new, empty] = [a.dir.join("a"), root.path().join("new"), root.path().join("empty")];
+    let [to_new, to_empty] = [&new, &empty].map(|dir| flag("data-dir", dir));
+    let settings = || ["setup.toml", "a.env"].map(|it| fs::read(old.with_file_name(it)).unwrap());
+    let before = settings();
+    refuses(&mut a.command(&["init", "prod", &to_empty]), 3, "has no data of node a");
+    let copy = || exits(Command::new("cp").arg("-aT").arg(&old).arg(&new), 0);
+    copy();
+    let later = SystemTime::now() + Duration::from_secs(2);
+    File::open(old.join("data")).unwrap().set_modified(later).unwrap();
+    refuses(&mut a.command(&["init", "prod", &to_new]), 3, "is older than");
+    assert!(settings() == before && !empty.exists());
+
+    copy();
+    a.start_with(&["init", "prod", &to_new]);
+    a.stop();
+    fs::remove_dir_all(&old).unwrap();
+    a.start_with(&["join"]);
+    sample.check(&a);
+}
+
+mod long {
+    use super::*;
+    use crate::setup::support::three_machines;
+
+    #[test]
+    fn the_voters_find_each_other_through_one_machine_without_replicas() {
+        let root = tempfile::tempdir().unwrap();
+        let [a, b, c] = three_machines(root.path());
+        let sample = Sample::store(&a);
+        a.run(&["cluster", "set", "--placement=paused"]);
+        let d = Machine::join(root.path(), "d", &a.invite(&["machine"]));
+        let mut all = [d, a, b, c];
+        // Each stored map must have the fourth machine.
+        for machine in &all {
+            let server = format!("--server={}:{}", machine.host, machine.api);
+            wait_until("the map", || machine.can(&["node", "show", "d", &server]));
+        }
+        all.iter_mut().for_each(Machine::kill);
+
+        let hosts = ["127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5"];
+        all.iter_mut().zip(hosts).for_each(|(machine, host)| machine.host = host);
+        let peer = all[0].as_peer();
+        all[0].start_with(&["join"]);
+        assert!(all[0].output().contains(&peer.replace('=', " ")), "{}", all[0].output());
+        for machine in &mut all[1..] {
+            machine.start_with(&["init", "prod", &peer]);
+        }
+        wait_until("a leader", || all[1].can(&["cluster", "set", "--placement=auto"]));
+        for machine in &all {
+            wait_until("a healthy cluster", || machine.can(&["health", "--strict"]));
+            sample.check(machine);
+        }
+    }
+}
