@@ -30,6 +30,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 pub use self::owned::{AddressCheck, RevalidatingConnection};
+use crate::own_address;
 
 /// Time between the attempts at two addresses of one name. RFC 8305 recommends 250 ms.
 pub const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -212,7 +213,7 @@ impl Connector {
             if due <= Instant::now()
                 && let Some(address) = waiting.pop_front()
             {
-                let attempt = attempt(address);
+                let attempt = attempt(own_address::reachable(address));
                 attempts.spawn(async move { (address, attempt.await) });
                 tried.push(address);
                 due = Instant::now() + ATTEMPT_DELAY;

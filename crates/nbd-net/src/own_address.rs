@@ -1,10 +1,40 @@
 //! The addresses of this machine. No function sends a packet.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::OnceLock;
 
 /// `IFA_F_TEMPORARY`, `IFA_F_DADFAILED`, `IFA_F_DEPRECATED` and `IFA_F_TENTATIVE` of Linux.
 const PASSING: u32 = 0x01 | 0x08 | 0x20 | 0x40;
+
+/// The variable with the public address that a router forwards to this machine.
+pub const NAT_ADDRESS_ENV: &str = "NBD_NAT_ADDRESS";
+
+static NAT_ADDRESS: OnceLock<IpAddr> = OnceLock::new();
+
+/// Takes the place of [`NAT_ADDRESS_ENV`]. Only the first call in a process takes effect.
+pub fn set_nat_address(address: IpAddr) {
+    let _ = NAT_ADDRESS.set(address);
+}
+
+/// Whether `address` leads to this machine, although none of its cards has it.
+#[must_use]
+pub fn is_nat_address(address: IpAddr) -> bool {
+    static FROM_ENV: OnceLock<Option<IpAddr>> = OnceLock::new();
+    let read = || std::env::var(NAT_ADDRESS_ENV).ok()?.trim().parse().ok();
+    NAT_ADDRESS.get().or_else(|| FROM_ENV.get_or_init(read).as_ref()) == Some(&address)
+}
+
+/// Where this machine reaches `address`. Many routers do not send a packet back to where it came
+/// from, so the machine's own public address becomes loopback.
+#[must_use]
+pub fn reachable(address: SocketAddr) -> SocketAddr {
+    if is_nat_address(address.ip()) {
+        (Ipv4Addr::LOCALHOST, address.port()).into()
+    } else {
+        address
+    }
+}
 
 /// The address from which this machine would reach `peer`.
 #[must_use]

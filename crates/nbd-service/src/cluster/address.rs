@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use nbd_net::own_address::is_nat_address;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A host (name, IPv4 address, or IPv6 address in brackets) and a port.
@@ -67,12 +68,13 @@ impl HostPort {
     ///
     /// Host names other than `localhost` become the wildcard address, because a name does not
     /// identify an interface. A name can have several addresses, and Debian maps a machine's own
-    /// name to 127.0.1.1.
+    /// name to 127.0.1.1. So does the public address of a machine behind NAT.
     #[must_use]
     pub fn to_listen(&self) -> Self {
         let is_ip = self.host.starts_with('[') || self.host.parse::<Ipv4Addr>().is_ok();
         let is_local = self.host == "localhost" || self.host.ends_with(".localhost");
-        if is_ip || is_local { self.clone() } else { Self::any(self.port) }
+        let is_public = self.host.trim_matches(['[', ']']).parse().is_ok_and(is_nat_address);
+        if (is_ip && !is_public) || is_local { self.clone() } else { Self::any(self.port) }
     }
 
     /// The host as written, including brackets. Use `to_string()` for `bind` and `connect`.

@@ -6,9 +6,11 @@ use std::fmt;
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;
 
+use nbd_net::own_address;
 use nbd_tls::{BlockingStream, Protocol, Refusal, Tls};
 use ureq::config::Config;
-use ureq::unversioned::resolver::DefaultResolver;
+use ureq::http::Uri;
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, TcpConnector,
     Transport, TransportAdapter,
@@ -20,13 +22,30 @@ use ureq::{Agent, Error};
 #[must_use]
 pub fn agent(config: Config, tls: Tls) -> Agent {
     let connector = TcpConnector::default().chain(TlsConnector(tls));
-    Agent::with_parts(config, connector, DefaultResolver::default())
+    Agent::with_parts(config, connector, NatResolver::default())
 }
 
 /// The failed handshake behind an error of an [`agent`]. The server has then seen no request.
 #[must_use]
 pub fn refusal(error: &Error) -> Option<Refusal> {
     if let Error::Io(error) = error { Refusal::of(error) } else { None }
+}
+
+/// Leads the public address of a machine behind NAT to loopback.
+#[derive(Debug, Default)]
+struct NatResolver(DefaultResolver);
+
+impl Resolver for NatResolver {
+    fn resolve(
+        &self,
+        uri: &Uri,
+        config: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, Error> {
+        let mut found = self.0.resolve(uri, config, timeout)?;
+        found.iter_mut().for_each(|address| *address = own_address::reachable(*address));
+        Ok(found)
+    }
 }
 
 #[derive(Debug)]

@@ -5,6 +5,7 @@ use std::env;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
@@ -131,6 +132,8 @@ struct ConfigFile {
     token_file: Option<PathBuf>,
     tls: Option<PathBuf>,
     output: Option<Format>,
+    /// The public address of this machine, if it is behind NAT.
+    nat_address: Option<IpAddr>,
 }
 
 impl ConfigFile {
@@ -214,6 +217,7 @@ impl Settings {
             Some(path) => read_config(path, flags.config.is_some())?,
             None => ConfigFile::default(),
         };
+        file.nat_address.into_iter().for_each(nbd_net::own_address::set_nat_address);
         let from_env = env(SERVER_ENV).map(|text| text.parse()).transpose();
         let from_env: Option<Server> =
             from_env.map_err(|error| Failure::usage(format!("{SERVER_ENV}: {error}")))?;

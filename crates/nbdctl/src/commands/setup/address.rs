@@ -31,18 +31,20 @@ pub(super) fn choose(contacts: &[String]) -> Result<String, Failure> {
     Err(Failure::usage(format!("this machine has {problem} and no default route")).hint(HINT))
 }
 
-/// Fails unless `host` is this machine, and the machines of `contacts` could reach it.
-pub(super) fn check(host: &str, contacts: &[String]) -> Result<(), Failure> {
+/// Fails if the machines of `contacts` could not reach `host`. Returns its address if no card of
+/// this machine has that, so that a router must forward it.
+pub(super) fn check(host: &str, contacts: &[String]) -> Result<Option<IpAddr>, Failure> {
     let address = with_port(host, 0);
-    let is_foreign =
-        |ip: IpAddr| ip.is_unspecified() || ip.is_multicast() || own_address::is_gone(ip);
+    let mut found = resolve(&address);
+    found.retain(|ip| !ip.is_unspecified() && !ip.is_multicast());
     let is_remote = !contacts.is_empty() && !contacts.iter().any(|contact| is_loopback(contact));
-    let problem = if resolve(&address).into_iter().all(is_foreign) {
+    let problem = if found.is_empty() {
         format!("{host} is not an address of this machine")
     } else if is_remote && is_loopback(&address) {
         format!("other machines cannot reach {host}")
     } else {
-        return Ok(());
+        let is_foreign = found.iter().copied().all(own_address::is_gone);
+        return Ok(is_foreign.then(|| found[0]));
     };
     Err(Failure::usage(problem).hint(HINT))
 }

@@ -12,7 +12,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>> {
     Ok(text.lines().filter_map(parse).map(|(name, value)| (name.into(), value.into())).collect())
 }
 
-/// Sets `variables`, and keeps the operator's other lines.
+/// Sets `variables`, and keeps the operator's other lines. An empty value removes its variable.
 pub(super) fn update(path: &Path, variables: &[(&str, String)]) -> Result<()> {
     files::write(path, &merge(&files::read(path)?.unwrap_or_default(), variables), 0o640)
 }
@@ -20,7 +20,7 @@ pub(super) fn update(path: &Path, variables: &[(&str, String)]) -> Result<()> {
 fn merge(old: &str, variables: &[(&str, String)]) -> String {
     let is_set = |name: &str| variables.iter().any(|(other, _)| *other == name);
     let kept = old.lines().filter(|line| parse(line).is_none_or(|(name, _)| !is_set(name)));
-    let new = variables.iter().map(|(name, value)| {
+    let new = variables.iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| {
         let quote = if value.contains(' ') { "'" } else { "" };
         format!("{name}={quote}{value}{quote}\n")
     });

@@ -18,7 +18,7 @@ use super::files::Account;
 use super::layout::{self, Layout};
 use super::progress::Progress;
 use super::settings;
-use crate::commands::up::check_ports;
+use crate::commands::up::{check_ports, print_err};
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
 
@@ -37,7 +37,8 @@ pub(super) struct MachineFlags {
     node: Option<NodeName>,
 
     /// The IP address or host name at which others reach this machine. All ports listen on such an
-    /// IP address alone. Default: the address that leads to the cluster, or to the default route.
+    /// IP address alone, unless a router forwards it. Default: the address that leads to the
+    /// cluster, or to the default route.
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
 
@@ -96,6 +97,9 @@ pub(super) struct Machine {
     pub(super) host: String,
     /// Whether `host` comes from `--advertise`.
     is_advertised: bool,
+    /// The address of `host`, if a router forwards it to this machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) nat_address: Option<IpAddr>,
     further_hosts: Vec<String>,
     pub(super) zone: Option<String>,
     pub(super) data_dir: PathBuf,
@@ -176,8 +180,22 @@ impl MachineFlags {
         machine.nbd = self.nbd.unwrap_or(machine.nbd);
         machine.http = self.http.unwrap_or(machine.http);
         machine.api = self.api.unwrap_or(machine.api);
+        // A known address may only be late.
+        let is_new_host = earlier.is_none_or(|earlier| earlier.host != machine.host);
+        if is_new_host {
+            machine.nat_address = address::check(&machine.host, contacts)?;
+        }
         if earlier != Some(&machine) {
-            machine.check_input(layout, contacts)?;
+            machine.check_input(layout)?;
+        }
+        if let Some(address) = machine.nat_address {
+            nbd_net::own_address::set_nat_address(address);
+            if is_new_host {
+                print_err(&format!(
+                    "warning: no card of this machine has {address}, so a router must forward it \
+                     here. If it is mistyped, repeat the command with the right --advertise."
+                ));
+            }
         }
         Ok(machine)
     }
@@ -192,6 +210,7 @@ impl MachineFlags {
             name,
             host: self.advertise.clone().map_or_else(|| address::choose(contacts), Ok)?,
             is_advertised: false,
+            nat_address: None,
             further_hosts: Vec::new(),
             zone: None,
             require_encrypted_disk: None,
@@ -255,13 +274,12 @@ impl Machine {
         Identity::peek(&disk.ok()?).ok()?
     }
 
-    fn check_input(&self, layout: &Layout, contacts: &[String]) -> Result<(), Failure> {
+    fn check_input(&self, layout: &Layout) -> Result<(), Failure> {
         let name = self.node()?.as_str().to_ascii_lowercase();
         let is_file = [".env", ".toml", ".new"].into_iter().any(|ending| name.ends_with(ending));
         if is_file || RESERVED_NAMES.contains(&name.as_str()) {
             return Err(bad_name(format!("the files of a machine already use the name {name}")));
         }
-        address::check(&self.host, contacts)?;
         nbd_ca::check_machine(&self.application()).map_err(|error| bad_name(error.to_string()))?;
         let (data, tls) = (&self.data_dir, layout.tls());
         if tls.starts_with(data) || data.starts_with(&tls) || layout.config.starts_with(data) {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nbd_ca::Authority;
+use nbd_net::Connector;
 use nbd_replica::MissingDisk;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::installation::Installation;
@@ -54,7 +54,7 @@ pub(super) fn start_again(
     mut progress: Progress,
 ) -> Result<(), Failure> {
     let is_changed = change::apply(layout, machine, peers, &mut progress)?;
-    if address::is_lost(&machine.host) {
+    if machine.nat_address.is_none() && address::is_lost(&machine.host) {
         print_err(&format!(
             "warning: this machine lacks its address {}, and waits for it. If it has a new one, \
              run `nbdctl join --advertise ADDRESS`.",
@@ -132,7 +132,8 @@ async fn serving([balancer, control, node]: &[MachineService; 3], majority: Majo
     let began = Instant::now();
     loop {
         let has_node = is_ready(&node.http).await
-            || (began.elapsed() >= CATCH_UP_GRACE && TcpStream::connect(&node.http).await.is_ok());
+            || (began.elapsed() >= CATCH_UP_GRACE
+                && Connector::default().connect(&node.http).await.is_ok());
         if has_node && is_ready(&balancer.http).await && is_ready(&control.http).await {
             return true;
         }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use nbd_api::enrolment::Enrolled;
 use nbd_api_client::TLS_ENV;
+use nbd_net::own_address::NAT_ADDRESS_ENV;
 
 use super::layout::Layout;
 use super::machine::Machine;
@@ -63,6 +64,7 @@ pub(super) fn write_services(
         ("NBD_CLUSTER", progress.cluster.clone()),
         ("NBD_CLUSTER_ID", progress.cluster_id.clone().context("the cluster has no ID")?),
         ("NBD_SETUP_MACHINE", machine.name.clone()),
+        (NAT_ADDRESS_ENV, machine.nat_address.map(|it| it.to_string()).unwrap_or_default()),
         // The page /sessions is open, although all clients need a certificate.
         ("NBD_HIDE_VOLUME_NAMES", "true".to_owned()),
     ];
@@ -91,6 +93,11 @@ pub(super) fn write_access(
     table.insert("server".to_owned(), servers.into());
     table.insert("nbd".to_owned(), nbd.into());
     table.insert("tls".to_owned(), text(&tls).into());
+    let nat_address = machine.and_then(|it| it.nat_address).map(|it| it.to_string());
+    table.remove("nat_address");
+    table.extend(nat_address.clone().map(|it| ("nat_address".to_owned(), it.into())));
+    let nat = Vec::from_iter(nat_address.map(|it| (NAT_ADDRESS_ENV, it)));
+    docker.extend(nat.clone());
     if let Some(token) = enrolled.and_then(|it| it.token.as_ref()) {
         let path = layout.token_file();
         // The units for backups and mirrors read it through their group.
@@ -100,7 +107,7 @@ pub(super) fn write_access(
         docker.push(("NBDCTL_TOKEN_FILE", text(&path)));
     }
     if layout.uses_systemd() {
-        systemd::configure_clients(&docker)?;
+        systemd::configure_clients(&docker, &nat)?;
     }
     files::write(&layout.nbdctl_file(), &toml::to_string(&table)?, 0o640)
 }

@@ -110,16 +110,23 @@ pub(super) fn configure_machine(layout: &Layout, machine: &Machine) -> Result<()
 }
 
 /// The operator's `.env` files override these variables.
-pub(super) fn configure_clients(docker: &[(&str, String)]) -> Result<()> {
+pub(super) fn configure_clients(
+    docker: &[(&str, String)],
+    attach: &[(&str, String)],
+) -> Result<()> {
     let backup = format!("# nbdctl.toml names the servers.\nEnvironment={SERVER_ENV}=\n");
     write_drop_in("nbd-backup", &backup)?;
-    let lines = docker.iter().map(|(name, value)| format!("Environment={name}={value}\n"));
-    write_drop_in("nbd-docker", &lines.collect::<String>())
+    let lines = |variables: &[(&str, String)]| {
+        String::from_iter(variables.iter().map(|(name, it)| format!("Environment={name}={it}\n")))
+    };
+    write_drop_in("nbd-docker", &lines(docker))?;
+    write_drop_in("nbd-attach", &lines(attach))
 }
 
 /// Undoes [`configure_machine`] and [`configure_clients`].
 pub(super) fn remove_drop_ins(machine: Option<&Machine>) -> Result<()> {
-    let others = ["nbd-lb-takeover", "nbd-balance", "nbd-backup", "nbd-docker"].map(str::to_owned);
+    let others = ["nbd-lb-takeover", "nbd-balance", "nbd-backup", "nbd-docker", "nbd-attach"]
+        .map(str::to_owned);
     for unit in machine.into_iter().flat_map(units).chain(others) {
         let directory = drop_ins_of(&unit);
         files::remove(&directory.join(DROP_IN))?;

@@ -10,10 +10,10 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use nbd_net::Connector;
 use nbd_service::{Failure, LogFormat};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -269,7 +269,7 @@ fn named(line: &str, name: &str, format: LogFormat) -> String {
 /// Whether `/readyz` returns status 200.
 pub(crate) async fn is_ready(http: &str) -> bool {
     let ask = async {
-        let mut stream = TcpStream::connect(http).await.ok()?;
+        let mut stream = Connector::default().connect(http).await.ok()?;
         stream.write_all(b"GET /readyz HTTP/1.0\r\nhost: nbdctl\r\n\r\n").await.ok()?;
         let mut status = [0; b"HTTP/1.0 200".len()];
         stream.read_exact(&mut status).await.ok()?;
