@@ -18,7 +18,7 @@ use nbd_ca::JoinToken;
 use nbd_planted::{Fault, is_planted};
 use nbd_tls::{Certificate, Reason, Tls};
 
-use crate::{Client, Error, RETRY_DELAY, Request, Server, Url};
+use crate::{Client, Error, RETRY_DELAY, Request, Server, Url, requests};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -95,7 +95,7 @@ fn fetch_cas(servers: &[Server]) -> mpsc::Receiver<(Server, Result<PublicCa, Err
     for server in servers {
         let client =
             Client::with_tls(server.clone(), Some(Tls::unverified())).with_timeout(FETCH_TIMEOUT);
-        let (sender, request) = (sender.clone(), Request::get(Url::new("/ca")));
+        let (sender, request) = (sender.clone(), requests::public_ca());
         let ask = move || _ = sender.send((client.server().clone(), client.ask(&request)));
         // Without a thread, the server counts as silent in this round.
         let _ = thread::Builder::new().spawn(ask);

@@ -133,10 +133,23 @@ impl Authority {
         };
         let mut record =
             ca.shared_copy()?.filter(is_own).ok_or_else(|| Error::Exists(dir.to_owned()))?;
-        let applicant = Applicant::open(dir, InvitationKind::Machine)?;
-        applicant
-            .install(&record.enrol_founder(&ca, machine, &applicant.requests())?, Some(machine))?;
-        Applicant::finish(dir)?;
-        Ok(ca)
+        let holders = match record.0.holders.len() {
+            0 => record.admit_machine(&machine.name)?,
+            count => (0..count).collect(),
+        };
+        ca.install_founder(&mut record, &holders, machine).map(|()| ca)
+    }
+
+    /// Certifies the `holders` of the machine that has made the CA, and writes their directories.
+    pub(crate) fn install_founder(
+        &self,
+        record: &mut AccessRecord,
+        holders: &[usize],
+        machine: &NewMachine,
+    ) -> Result<(), Error> {
+        let applicant = Applicant::open(&self.dir, InvitationKind::Machine)?;
+        let answer = record.enrol_founder(self, holders, machine, &applicant.requests())?;
+        applicant.install(&answer, Some(machine))?;
+        Applicant::finish(&self.dir)
     }
 }

@@ -13,6 +13,7 @@
 //! - `rotation`: the change of the CA.
 //! - `copy`, `merge`: the copy on each machine, and what the cluster takes from it.
 //! - `own_machine`: what a machine signs for itself, without a leader.
+//! - `returning`: machines that have lost their system disks; a lost CA.
 //! - `bundle`: the copy in a Secret of Kubernetes.
 
 mod bundle;
@@ -26,6 +27,7 @@ mod merge;
 mod own_machine;
 mod packing;
 mod reissue;
+mod returning;
 mod revoked_names;
 mod rotation;
 #[cfg(test)]

@@ -4,7 +4,7 @@ use nbd_api::access::{
     AdoptCa, Certificates, ControlProcess, CreateToken, ListedToken, NewToken, Revoked, RotateCa,
     Rotation,
 };
-use nbd_api::enrolment::{CaKeys, CreateInvitation, Invitation, NewInvitation};
+use nbd_api::enrolment::{CaKeys, CreateInvitation, Invitation, NewInvitation, PublicCa};
 use nbd_api::{RenewCertificate, RenewedCertificate};
 
 use super::{Deleted, List};
@@ -37,6 +37,11 @@ pub fn delete_token(name: &str) -> Request<Revoked> {
 
 pub fn list_certificates() -> Request<Certificates> {
     Request::get(Url::new("/ca/certificates"))
+}
+
+/// Needs no token.
+pub fn public_ca() -> Request<PublicCa> {
+    Request::get(Url::new("/ca"))
 }
 
 pub fn revoke_certificates(name_or_serial: &str) -> Request<Revoked> {

@@ -64,15 +64,12 @@ impl AccessRecord {
     pub(crate) fn enrol_founder(
         &mut self,
         ca: &Authority,
+        holders: &[usize],
         machine: &NewMachine,
         requests: &[String],
     ) -> Result<Enrolled, Error> {
-        let holders = match self.0.holders.len() {
-            0 => self.admit_machine(&machine.name)?,
-            count => (0..count).collect(),
-        };
         let certificates =
-            self.certify(ca, &holders, &parse_keys(requests, Some(machine))?, Some(machine))?;
+            self.certify(ca, holders, &parse_keys(requests, Some(machine))?, Some(machine))?;
         self.answer(ca, machine.name.clone(), certificates, true)
     }
 
@@ -112,7 +109,7 @@ impl AccessRecord {
         holder.is_revoked() && parts.all(Holder::is_revoked)
     }
 
-    fn admit_machine(&mut self, name: &str) -> Result<Vec<usize>, Error> {
+    pub(crate) fn admit_machine(&mut self, name: &str) -> Result<Vec<usize>, Error> {
         let admit = |role: Role| {
             let name = holder_name(role, name);
             if let Some(holder) = self.0.holders.iter_mut().find(|it| it.name == name)

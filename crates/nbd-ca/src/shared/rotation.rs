@@ -12,7 +12,7 @@ use crate::signer::Signer;
 use crate::validity::now;
 use crate::{Authority, Error, Role};
 
-const STEPS: u64 = 4;
+pub(super) const STEPS: u64 = 4;
 
 impl Shared {
     const fn step(&self) -> RotationStep {

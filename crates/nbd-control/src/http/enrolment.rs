@@ -12,12 +12,16 @@ use nbd_health::overview::Overview;
 use nbd_model::{ClusterMap, EventKind};
 use nbd_rpc::v1::Event;
 use nbd_service::http::Encrypted;
+use nbd_service::workers::run_blocking;
 
 use super::balancers;
 use super::input::{Body, Params};
-use crate::service::access::{check_majorities, no_record};
+use crate::service::access::{check_majorities, no_record, trusts_any};
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
+
+const NEEDS_DATA: &str = "this invitation was made without a leader of shard 0, so it admits the \
+    machine only with its data: mount its data disk, and name that with --data-dir";
 
 /// Show the CA
 ///
@@ -32,14 +36,23 @@ pub(super) async fn public_ca(
     params: Params,
 ) -> Result<Json<PublicCa>, ErrorResponse> {
     params.none()?;
-    let certificates = record(&api, encrypted.is_some())?.ca_certificates();
+    let record = record(&api, encrypted.is_some())?;
+    let mut certificates = record.ca_certificates();
+    // The machines that return after a loss of the CA need the new one, which the map still lacks.
+    if let Some(ca) = api.ca.clone()
+        && api.tls.as_ref().is_some_and(|tls| !trusts_any(tls, &record))
+        && let Some(copy) = run_blocking(move || ca.shared_copy()).await?
+    {
+        certificates = copy.ca_certificates();
+    }
     Ok(Json(PublicCa { certificates, time: Timestamp::now() }))
 }
 
 /// Join the cluster
 ///
 /// Certifies the keys of an invited machine or client. Needs HTTPS, but no token. A repeat with the
-/// same keys costs no use. The limits are 8 KiB, and 10 requests in a second.
+/// same keys costs no use. The limits are 8 KiB, and 10 requests in a second. A known machine
+/// that brings its data directory needs no leader of shard 0.
 #[utoipa::path(
     post, path = "/enrol", tag = "access", operation_id = "enrol",
     request_body = Enrol,
@@ -53,12 +66,52 @@ pub(super) async fn enrol(
 ) -> Result<Json<Enrolled>, ErrorResponse> {
     params.none()?;
     let (record, request) = (record(&api, encrypted.is_some())?, body.and_then(parse));
-    api.count_enrolment(request.as_ref().is_ok_and(|it| record.knows_invitation(&it.secret)))?;
-    let request = request?;
-    let level = match request.machine {
-        Some(_) => api.cluster.shard(MAP_SHARD, api.cluster.deadline()).await?.format_level,
-        None => 0,
+    let is_local = match (&request, api.ca.clone()) {
+        (Ok(Enrol { secret, .. }), Some(ca)) if !record.knows_invitation(secret) => {
+            let secret = secret.clone();
+            run_blocking(move || ca.has_invited_alone(&secret)).await
+        }
+        _ => false,
     };
+    let is_invited =
+        is_local || request.as_ref().is_ok_and(|it| record.knows_invitation(&it.secret));
+    api.count_enrolment(is_invited)?;
+    let (request, map) = (request?, api.cluster.map().unwrap_or_default());
+    let returns = request.machine.as_ref().is_some_and(|machine| brings_data(machine, &map));
+    let (mut enrolled, is_new) = match &request.machine {
+        _ if is_local && returns => enrol_alone(&api, &record, request).await?,
+        _ if is_local => return Err(ErrorResponse::conflict(NEEDS_DATA)),
+        None => commit(&api, request, 0).await?,
+        Some(_) => match api.cluster.shard(MAP_SHARD, api.cluster.deadline()).await {
+            Ok(shard) => commit(&api, request, shard.format_level).await?,
+            Err(_) if returns && is_invited => enrol_alone(&api, &record, request).await?,
+            Err(error) => return Err(error.into()),
+        },
+    };
+    let name = &enrolled.name;
+    let event = if let Some(grant) = &mut enrolled.machine {
+        grant.sealing_key = api.sealer.secret();
+        grant.nodes =
+            api.cluster.config().nodes().iter().map(|it| it.addresses.grpc.to_string()).collect();
+        Event::of(EventKind::MachineJoined, format!("machine {name} got its certificates"))
+            .of_node(name)
+    } else {
+        Event::of(EventKind::ClientJoined, format!("client {name} got its certificate"))
+    };
+    if is_new {
+        api.record_as(String::new(), event);
+    }
+    if enrolled.machine.is_none() {
+        enrolled.nbd = balancers::of_record(&api, &record, None).await?.nbd;
+    }
+    if enrolled.token.is_some() {
+        api.await_peers().await;
+    }
+    Ok(Json(enrolled))
+}
+
+/// Returns the answer, and whether the request is no repeat. `level` is that of the cluster.
+async fn commit(api: &Api, request: Enrol, level: u32) -> Result<(Enrolled, bool), ErrorResponse> {
     let replaces = request
         .machine
         .as_ref()
@@ -80,27 +133,27 @@ pub(super) async fn enrol(
         check_majorities(&overview, |_, tls| record.is_revoked(&tls.serial))?;
         Ok((enrolled, record.invitations() != before))
     });
-    let (mut enrolled, is_new) = changed.await?;
-    let name = &enrolled.name;
-    let event = if let Some(grant) = &mut enrolled.machine {
-        grant.sealing_key = api.sealer.secret();
-        grant.nodes =
-            api.cluster.config().nodes().iter().map(|it| it.addresses.grpc.to_string()).collect();
-        Event::of(EventKind::MachineJoined, format!("machine {name} got its certificates"))
-            .of_node(name)
-    } else {
-        Event::of(EventKind::ClientJoined, format!("client {name} got its certificate"))
-    };
-    if is_new {
-        api.record_as(String::new(), event);
-    }
-    if enrolled.machine.is_none() {
-        enrolled.nbd = balancers::of_record(&api, &record, None).await?.nbd;
-    }
-    if enrolled.token.is_some() {
-        api.await_peers().await;
-    }
-    Ok(Json(enrolled))
+    changed.await
+}
+
+/// Like [`commit`], but only in this machine's copy of the record. The upkeep merges it later.
+async fn enrol_alone(
+    api: &Api,
+    record: &Arc<AccessRecord>,
+    request: Enrol,
+) -> Result<(Enrolled, bool), ErrorResponse> {
+    let (ca, record) = (api.authority()?, Arc::clone(record));
+    Ok((run_blocking(move || ca.enrol_alone(&record, &request)).await?, true))
+}
+
+/// Whether `machine` has the data directory with which its node is in the map.
+fn brings_data(machine: &NewMachine, map: &ClusterMap) -> bool {
+    let entry = map.nodes.iter().find(|(name, _)| name.as_str() == machine.name);
+    entry.is_some_and(|(_, node)| Some(node.directory) == data_directory(machine))
+}
+
+fn data_directory(machine: &NewMachine) -> Option<u128> {
+    u128::from_str_radix(machine.data_directory.as_ref()?, 16).ok()
 }
 
 pub(super) fn record(api: &Api, is_encrypted: bool) -> Result<Arc<AccessRecord>, ErrorResponse> {
@@ -137,7 +190,7 @@ fn check_level(machine: &NewMachine, level: u32) -> Result<(), ErrorResponse> {
 
 /// The node would be refused at its start, but by then its name and the invitation would be used.
 fn check_not_removed(machine: &NewMachine, map: &ClusterMap) -> Result<(), ErrorResponse> {
-    let own = machine.data_directory.as_ref().and_then(|id| u128::from_str_radix(id, 16).ok());
+    let own = data_directory(machine);
     if !map.removed.iter().any(|(_, directory)| Some(*directory) == own) {
         return Ok(());
     }

@@ -43,6 +43,13 @@ pub(crate) fn needs_certificate(tls: Option<&Tls>) -> bool {
     tls.is_some_and(|tls| tls.policy().http == Mode::Require)
 }
 
+/// Whether a process with `tls` trusts a CA of `record`. After a loss of the CA, it does not until
+/// shard 0 has a leader again.
+pub(crate) fn trusts_any(tls: &Tls, record: &AccessRecord) -> bool {
+    let (own, listed) = (tls.ca_certificates(), record.ca_certificates());
+    listed.iter().filter_map(|pem| nbd_tls::Certificate::from_pem(pem)).any(|ca| own.contains(&ca))
+}
+
 impl Api {
     pub(crate) fn access_record(&self) -> Option<Arc<AccessRecord>> {
         let access = self.cluster.map()?.access.clone()?;

@@ -1,13 +1,15 @@
 //! `nbdctl invite`: creates, lists and removes the invitations for `nbdctl join`.
 
+use anyhow::Context as _;
 use clap::Subcommand;
 use nbd_access::Project;
 use nbd_api::enrolment::{CreateInvitation, Invitation, InvitationKind, NewInvitation};
 use nbd_service::{HumanDuration, stderr};
 
 use crate::api::{ApiFlags, ListScope, requests};
+use crate::commands::setup;
 use crate::commands::shard::optional;
-use crate::failure::Failure;
+use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext};
 
@@ -113,20 +115,61 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 }
 
 fn create(mut context: CommandContext, request: &CreateInvitation) -> Result<(), Failure> {
-    let reply = context.client.send(&requests::create_invitation(request))?;
+    let reply = match context.client.send(&requests::create_invitation(request)) {
+        Err(failure)
+            if failure.code() == UNAVAILABLE && request.kind == InvitationKind::Machine =>
+        {
+            return create_alone(context, request, failure);
+        }
+        reply => reply?,
+    };
     if !context.out.is_json() {
-        let NewInvitation { id, expires, .. } = reply.value()?;
-        let place = match &request.name {
-            Some(name) => format!("the machine of {name}"),
-            None => "each new machine".to_owned(),
-        };
-        // Standard output has only the command, so that a script can pass it on.
-        let text = format!("Invitation {id} is valid until {expires:.0}. Run this on {place}:");
-        stderr::print_line(&human::visible(&text));
+        announce(request, &reply.value()?);
     }
-    context.out.print_response(&reply, |_, new: &NewInvitation| {
-        format!("nbdctl join {}\n", human::visible(&new.token.0))
-    })
+    context.out.print_response(&reply, |_, new: &NewInvitation| join_line(new))
+}
+
+/// Root on a machine has the CA's key, and can invite another machine back without the cluster.
+fn create_alone(
+    mut context: CommandContext,
+    request: &CreateInvitation,
+    failure: Failure,
+) -> Result<(), Failure> {
+    let own = setup::own_cluster(context.client.settings()).filter(|_| request.replace);
+    let Some((ca, cluster_id)) = own else {
+        return Err(failure.hint(
+            "to bring a machine back with its data disk, run `nbdctl invite machine NAME \
+             --replace` as root on another machine",
+        ));
+    };
+    let new = ca.invite_alone(request, cluster_id.to_bytes()).map_err(|error| match error {
+        nbd_ca::Error::Refused(why) => Failure::new(CONFLICT, why),
+        error => error.into(),
+    })?;
+    stderr::print_line(&format!(
+        "warning: {}; so only this machine knows the invitation, and the join needs the data disk",
+        failure.without_notes()
+    ));
+    if context.out.is_json() {
+        let json = serde_json::to_string(&new).context("encode the invitation")?;
+        return context.out.print(&(json + "\n"));
+    }
+    announce(request, &new);
+    context.out.print(&join_line(&new))
+}
+
+/// Standard output has only the command, so that a script can pass it on.
+fn announce(request: &CreateInvitation, NewInvitation { id, expires, .. }: &NewInvitation) {
+    let place = match &request.name {
+        Some(name) => format!("the machine of {name}"),
+        None => "each new machine".to_owned(),
+    };
+    let text = format!("Invitation {id} is valid until {expires:.0}. Run this on {place}:");
+    stderr::print_line(&human::visible(&text));
+}
+
+fn join_line(new: &NewInvitation) -> String {
+    format!("nbdctl join {}\n", human::visible(&new.token.0))
 }
 
 fn list(mut context: CommandContext) -> Result<(), Failure> {

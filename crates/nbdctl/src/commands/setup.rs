@@ -5,6 +5,7 @@
 //!
 //! - `init`, `join`: the order of the steps.
 //! - `change`: gives a machine a new address, port or data directory.
+//! - `lost_ca`: takes a data disk back when the CA is lost.
 //! - `leave`, `standing`: undo a setup, unless the cluster needs the machine.
 //! - `installation`: installs the program and its units, if no package has done so.
 //! - `progress`: the file that records the finished steps.
@@ -25,6 +26,7 @@ mod installation;
 pub(crate) mod join;
 mod layout;
 pub(crate) mod leave;
+mod lost_ca;
 mod machine;
 mod progress;
 mod services;
@@ -32,3 +34,5 @@ mod settings;
 mod standing;
 mod summary;
 pub(super) mod systemd;
+
+pub(crate) use self::progress::own_cluster;

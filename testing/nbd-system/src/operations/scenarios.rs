@@ -32,6 +32,10 @@ pub const SCENARIOS: &[Scenario] = &[
         ..scenario("joined-addresses", &[(joined::ADDRESS, 2)], joined::change_addresses)
     },
     Scenario {
+        set_up: joined::set_up,
+        ..scenario("joined-system-disks", &[(joined::SYSTEM, 2)], joined::lose_system_disks)
+    },
+    Scenario {
         programs: &["userdel"],
         set_up: leave::set_up,
         ..scenario("leave", &[(leave::LEAVE, 1)], leave::return_to_clean_machines)

@@ -11,6 +11,7 @@ mod leave;
 mod losses;
 mod machines;
 mod moves;
+mod reinstalled;
 mod releases;
 mod restart;
 mod rotation;

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::change::note_removals;
+use super::trusts_any;
 use crate::service::problem::ErrorResponse;
 use crate::service::state::Api;
 
@@ -89,6 +90,14 @@ impl Api {
             self.change_access(move |record, ca| Ok(record.follow_bundle(ca, &tls)?)).await?;
             warn!("the cluster has changed to the CA of its Secrets: invite its clients again");
             return Ok(());
+        }
+        if let Some(tls) = self.tls.clone().filter(|tls| !trusts_any(tls, &record)) {
+            let (ca, record) = (ca.clone(), Arc::clone(&record));
+            if run_blocking(move || record.has_lost_ca(&ca)).await {
+                self.change_access(move |record, ca| Ok(record.follow_new_ca(ca, &tls)?)).await?;
+                warn!("the cluster has changed to the CA of `nbdctl init --new-ca`");
+                return Ok(());
+            }
         }
         if record.should_pack() && self.has_level(FormatLevel::ENDED_BRANCHES).await {
             self.change_access(|record, _| {

@@ -7,11 +7,12 @@ use nbd_model::ClusterName;
 
 use super::installation::Installation;
 use super::layout::{self, Layout};
-use super::machine::MachineFlags;
+use super::lost_ca::DataDisk;
+use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
 use super::services::Majority;
 use super::{first_start, services, settings};
-use crate::failure::Failure;
+use crate::failure::{CONFLICT, Failure};
 
 pub(crate) const HELP: &str = "\
 The command prints the line with which further machines join. It can be repeated: on a machine that
@@ -33,6 +34,11 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 
+    /// Take the data disk of this cluster back, after all its machines have lost their system
+    /// disks. The other machines and the clients must then join again.
+    #[arg(long)]
+    new_ca: bool,
+
     #[command(flatten)]
     machine: MachineFlags,
 }
@@ -48,9 +54,6 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.stage >= Stage::Configured) {
         return services::repeat(&layout, &args.machine, earlier);
     }
-    if !args.machine.peers.is_empty() {
-        return Err(Failure::usage("a new cluster has no other machine; remove --peer"));
-    }
     let installation = Installation::plan(&layout)?;
     let known = earlier.as_ref().and_then(|earlier| earlier.machine.as_ref());
     let machine = args.machine.resolve(&layout, known, &[])?;
@@ -58,9 +61,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         machine.check_certified_as(known)?;
     }
     machine.check_encryption(&layout)?;
-    if known.is_none_or(|known| known.data_dir != machine.data_dir) {
-        machine.check_data(None)?;
-    }
+    let disk = check_data(args, &machine, earlier.as_ref())?;
     machine.check_ports(None)?;
 
     let _lock = Progress::lock(&layout, earlier.as_ref())?;
@@ -69,25 +70,73 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let mut progress = Progress {
         stage,
         cluster: cluster.to_owned(),
-        cluster_id: None,
+        cluster_id: disk.as_ref().and_then(DataDisk::cluster_id),
         invitation: None,
         name: machine.name.clone(),
-        nodes: Vec::new(),
+        nodes: disk.as_ref().map(DataDisk::other_nodes).unwrap_or_default(),
         machine: Some(machine.clone()),
         former: None,
+        has_new_ca: disk.is_some(),
         may_delete_data: false,
     };
+    progress.add_nodes(&args.machine.peers);
     progress.save(&layout, stage)?;
     if stage < Stage::Certified {
-        layout.create_tls(&layout.tls())?;
-        Authority::found(&layout.tls(), cluster, &machine.application())?;
+        let (tls, application) = (layout.tls(), machine.application());
+        layout.create_tls(&tls)?;
+        match &disk {
+            Some(disk) => Authority::found_again(&tls, &disk.record, &application)?,
+            None => Authority::found(&tls, cluster, &application)?,
+        };
         settings::write_access(&layout, Some(&machine), None)?;
         progress.save(&layout, Stage::Certified)?;
     }
-    progress.cluster_id = Some(first_start::form(&layout, &machine, &args.cluster)?.to_string());
+    let majority = if progress.has_new_ca {
+        first_start::register(&layout, &machine, &progress)?;
+        Majority::MayBeMissing
+    } else {
+        let id = first_start::form(&layout, &machine, &args.cluster)?;
+        progress.cluster_id = Some(id.to_string());
+        Majority::Expected
+    };
     settings::write_services(&layout, &machine, &progress)?;
     progress.save(&layout, Stage::Configured)?;
-    services::start(&layout, &machine, &progress, Majority::Expected)
+    services::start(&layout, &machine, &progress, majority)
+}
+
+/// Returns the data disk that the command takes back, or `None` for a new cluster.
+fn check_data(
+    args: &Args,
+    machine: &Machine,
+    earlier: Option<&Progress>,
+) -> Result<Option<DataDisk>, Failure> {
+    let cluster = args.cluster.as_str();
+    let disk = DataDisk::read(machine, cluster);
+    if !earlier.map_or(args.new_ca, |earlier| earlier.has_new_ca) {
+        if args.new_ca {
+            return Err(Failure::new(CONFLICT, "an earlier run has begun to create a new cluster")
+                .hint("run `nbdctl leave`, and repeat this command"));
+        }
+        if !args.machine.peers.is_empty() {
+            return Err(Failure::usage("a new cluster has no other machine; remove --peer"));
+        }
+        let known = earlier.and_then(|earlier| earlier.machine.as_ref());
+        if known.is_none_or(|known| known.data_dir != machine.data_dir) {
+            disk.map_or_else(|| machine.check_data(None), |it| Err(it.refusal(machine, cluster)))?;
+        }
+        return Ok(None);
+    }
+    let disk = disk.ok_or_else(|| {
+        let path = machine.data_dir.display();
+        Failure::new(CONFLICT, format!("{path} has no data of a machine of cluster {cluster}"))
+            .hint("mount the data disk, and name its directory with --data-dir")
+    })?;
+    let id = earlier.map_or_else(|| disk.cluster_id(), |earlier| earlier.cluster_id.clone());
+    machine.check_data(id.as_deref())?;
+    if earlier.is_none() {
+        disk.check_ca_is_lost()?;
+    }
+    Ok(Some(disk))
 }
 
 /// An unfinished `join` must not turn into a second cluster of the same name.

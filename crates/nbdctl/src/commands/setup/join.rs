@@ -156,10 +156,12 @@ impl Joining {
         if layout.uses_systemd() && known.is_some() {
             systemd::systemctl(&["stop"], &systemd::units(&machine))?;
         }
+        let has_data = stored_map(&machine.data_dir).is_some();
         first_start::register(layout, &machine, &progress)?;
         settings::write_services(layout, &machine, &progress)?;
         progress.save(layout, Stage::Configured)?;
-        services::start(layout, &machine, &progress, Majority::Expected)
+        let majority = if has_data { Majority::MayBeMissing } else { Majority::Expected };
+        services::start(layout, &machine, &progress, majority)
     }
 
     fn add_client(&self) -> Result<(), Failure> {
@@ -236,6 +238,7 @@ impl Joining {
             nodes: nodes.filter(|address| !own.contains(address)).cloned().collect(),
             machine: machine.cloned(),
             former: None,
+            has_new_ca: false,
             may_delete_data: false,
         }
     }

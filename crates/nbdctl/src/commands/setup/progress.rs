@@ -4,16 +4,21 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use nbd_ca::Authority;
 use nbd_map::Join;
+use nbd_model::ClusterId;
 use nbd_service::HostPort;
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
 use super::machine::Machine;
 use super::{files, settings};
+use crate::api::Settings;
 use crate::failure::{CONFLICT, Failure};
 
 const HEADER: &str = "# `nbdctl init` and `nbdctl join` record their work here. Do not edit.\n";
+
+const FILE: &str = "setup.toml";
 
 /// Takes the place of `setup.toml` while `nbdctl leave` works.
 const LEAVING_FILE: &str = "leaving.toml";
@@ -49,6 +54,9 @@ pub(super) struct Progress {
     /// The settings before a change that is not complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) former: Option<Machine>,
+    /// Whether `init` has taken the data of an existing cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_new_ca: bool,
     /// Whether `nbdctl leave` has found that the data may go. Without its keys, a repeated command
     /// cannot ask the cluster again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -57,7 +65,7 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn path(layout: &Layout) -> PathBuf {
-        layout.config.join("setup.toml")
+        layout.config.join(FILE)
     }
 
     /// Returns `None` for a new machine. Fails if it has the files of another kind of setup.
@@ -110,6 +118,11 @@ impl Progress {
         files::remove(&layout.config.join(LEAVING_FILE))
     }
 
+    /// Whether `init` has made a new cluster here.
+    pub(super) const fn is_founder(&self) -> bool {
+        self.invitation.is_none() && !self.has_new_ca
+    }
+
     pub(super) fn add_nodes(&mut self, addresses: &[String]) {
         self.nodes.retain(|known| !addresses.contains(known));
         self.nodes.splice(..0, addresses.iter().cloned());
@@ -138,4 +151,12 @@ impl Progress {
     fn write(&self, path: &Path) -> anyhow::Result<()> {
         files::write(path, &format!("{HEADER}{}", toml::to_string(self)?), 0o640)
     }
+}
+
+/// The CA and the cluster ID of this machine, if `settings` are those of its root.
+pub(crate) fn own_cluster(settings: &Settings) -> Option<(Authority, ClusterId)> {
+    let tls = settings.tls.as_deref().filter(|it| it.ends_with(nbd_ca::ROOT))?;
+    let progress = Progress::read(&settings.config.with_file_name(FILE)).ok()??;
+    let id = progress.cluster_id.filter(|_| !settings.is_other_server)?.parse().ok()?;
+    Some((Authority::open(tls.parent()?).ok()?, id))
 }

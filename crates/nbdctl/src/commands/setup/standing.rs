@@ -41,7 +41,7 @@ pub(super) fn of(
     progress: &Progress,
 ) -> Result<Standing, Failure> {
     let is_unfinished = progress.stage < Stage::Configured;
-    if is_unfinished && progress.invitation.is_none() {
+    if is_unfinished && progress.is_founder() {
         // No service of this cluster has ever run.
         return Ok(Standing::Out);
     }

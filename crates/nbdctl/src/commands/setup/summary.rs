@@ -27,6 +27,11 @@ const COPIES_TIMEOUT: Duration = Duration::from_secs(15);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+const NEW_CA: &str = "\
+The cluster has a new CA. For each other machine, run `nbdctl invite machine NAME --replace` here.
+Then invite the clients again, and add the repositories and receivers again.
+";
+
 pub(super) fn of_machine(
     layout: &Layout,
     machine: &Machine,
@@ -47,7 +52,7 @@ pub(super) fn of_machine(
     let console =
         format!("Console: https://{api}/console (log in with `{nbdctl} token create admin me`)");
     let is_new = progress.stage < Stage::Finished;
-    if is_new && progress.invitation.is_none() {
+    if is_new && progress.is_founder() {
         wait_for_registration(data_dir);
         let token = invite_machines(&client)?;
         return Ok(format!(
@@ -65,7 +70,8 @@ pub(super) fn of_machine(
         Some(text) => human::one_line(&text),
         None => format!("To see what the cluster survives, run `{nbdctl} health`."),
     };
-    Ok(format!("{place}\n{console}\n{survives}\n"))
+    let new_ca = if is_new && progress.has_new_ca { NEW_CA } else { "" };
+    Ok(format!("{place}\n{console}\n{survives}\n{new_ca}"))
 }
 
 pub(super) fn without_majority(layout: &Layout, machine: &Machine, progress: &Progress) -> String {
@@ -74,8 +80,10 @@ pub(super) fn without_majority(layout: &Layout, machine: &Machine, progress: &Pr
     format!(
         "{name} ({host}) runs, and waits for the other machines of cluster {}.\n\
          On each one with a new address, run: nbdctl join --advertise ADDRESS --peer {grpc}\n\
-         Then check `{nbdctl} health`.\n",
-        progress.cluster
+         For each one with a new system disk, run here: {nbdctl} invite machine NAME --replace\n\
+         Then check `{nbdctl} health`.\n{}",
+        progress.cluster,
+        if progress.has_new_ca && progress.stage < Stage::Finished { NEW_CA } else { "" }
     )
 }
 

@@ -18,6 +18,7 @@ const REVOKE: &str = "Revoke a certificate";
 const RENEW: &str = "Renew certificates";
 const RESTART: &str = "Restart the cluster";
 pub(super) const ADDRESS: &str = "Change an address";
+pub(super) const SYSTEM: &str = "Lost system disks";
 pub(super) const DISK: &str = "Replace a disk";
 
 /// The sections of [`set_up`] and [`outlive_first_machine`].
@@ -135,6 +136,23 @@ pub(super) fn change_addresses(site: &mut Site) {
     site.machine("client-1").run(&format!("nbdctl export {QUIET_VOLUME} /tmp/copy.img"));
     assert_voters(site.first(), THREE);
     site.final_address = "10.0.0.42";
+}
+
+/// `leave` deletes all that a system disk has, and keeps the data.
+pub(super) fn lose_system_disks(site: &mut Site) {
+    site.clients.abandon_at(|_| true);
+    for name in THREE {
+        site.machine(name).run("nbdctl leave --force; chown -R root: /var/lib/cinderblock/$NODE");
+    }
+    site.follow(SYSTEM, 1);
+    site.follow(SYSTEM, 0);
+    for (invite, name) in [("machine nbd-1-3 --replace", "nbd-1-3"), ("client web", "client-1")] {
+        let join = site.first().wait_for(&format!("nbdctl invite {invite}"));
+        site.machine(name).run(&join);
+    }
+    site.first().wait_for("nbdctl health --strict");
+    assert_voters(site.first(), THREE);
+    site.clients.tls = Some(open_tls(site.machine("client-1"), "client"));
 }
 
 fn add_job(machine: &Machine) {

@@ -63,6 +63,23 @@ mod long {
     }
 
     #[test]
+    fn a_new_ca_can_be_repeated_after_each_write() {
+        require_tools!("strace");
+        let root = tempfile::tempdir().unwrap();
+        let mut a = Machine::init(root.path(), "a");
+        let sample = Sample::store(&a);
+        for write in 1.. {
+            a.lose_system_disk();
+            if !is_killed_at(write, &mut a, &["init", "prod", "--new-ca"]) {
+                break;
+            }
+            a.start_with(&["init", "prod", "--new-ca"]);
+            wait_until("the new CA in the record", || a.can(&["invite", "machine"]));
+            sample.check(&a);
+        }
+    }
+
+    #[test]
     fn join_can_be_repeated_after_each_write_with_one_use() {
         require_tools!("strace");
         let root = tempfile::tempdir().unwrap();

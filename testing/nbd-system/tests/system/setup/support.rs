@@ -250,6 +250,16 @@ impl Machine {
         assert!(wait(&mut child).success());
     }
 
+    /// Cuts the power, and deletes everything but the data directory.
+    pub(crate) fn lose_system_disk(&mut self) {
+        self.kill();
+        let (data, aside) = (self.dir.join(&self.name), self.dir.with_extension("data"));
+        fs::rename(&data, &aside).unwrap();
+        fs::remove_dir_all(&self.dir).unwrap();
+        fs::create_dir(&self.dir).unwrap();
+        fs::rename(aside, data).unwrap();
+    }
+
     /// Cuts the power.
     pub(crate) fn kill(&mut self) {
         let services = self.pids();

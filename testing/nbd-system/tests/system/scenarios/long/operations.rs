@@ -28,6 +28,11 @@ fn joined_machines_change_their_addresses() {
 }
 
 #[test]
+fn joined_machines_return_with_their_data_disks() {
+    run("joined-system-disks");
+}
+
+#[test]
 fn one_copied_program_sets_machines_up_and_cleans_them() {
     run("leave");
 }

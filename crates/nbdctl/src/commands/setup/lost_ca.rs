@@ -1,0 +1,78 @@
+//! Takes a data disk back when no machine has the CA's key any more: `nbdctl init --new-ca`.
+
+use std::thread;
+use std::time::Duration;
+
+use nbd_api_client::{Client, Server, requests};
+use nbd_ca::AccessRecord;
+use nbd_model::ClusterMap;
+use nbd_tls::Tls;
+
+use super::machine::Machine;
+use crate::data_dir::stored_map;
+use crate::failure::{CONFLICT, Failure};
+
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a data disk knows of its cluster of `init`.
+pub(super) struct DataDisk {
+    pub(super) map: ClusterMap,
+    pub(super) record: AccessRecord,
+    node: String,
+}
+
+impl DataDisk {
+    /// Returns `None` unless the data directory is that of a machine of `cluster`.
+    pub(super) fn read(machine: &Machine, cluster: &str) -> Option<Self> {
+        let identity = machine.identity().filter(|it| it.cluster.as_str() == cluster)?;
+        let map = stored_map(&machine.data_dir).filter(|map| map.cluster.is_some())?;
+        let record = AccessRecord::parse(&map.access.as_ref()?.record).ok()?;
+        let node = identity.node.to_string();
+        (!record.machines().is_empty()).then_some(Self { map, record, node })
+    }
+
+    pub(super) fn cluster_id(&self) -> Option<String> {
+        self.map.cluster.map(|id| id.to_string())
+    }
+
+    /// The gRPC addresses of the other nodes.
+    pub(super) fn other_nodes(&self) -> Vec<String> {
+        let others = self.map.nodes.iter().filter(|(name, _)| name.as_str() != self.node);
+        others.map(|(_, node)| node.addresses.grpc.clone()).collect()
+    }
+
+    /// The answer to an `init` without `--new-ca`.
+    pub(super) fn refusal(&self, machine: &Machine, cluster: &str) -> Failure {
+        let (path, node) = (machine.data_dir.display(), &self.node);
+        Failure::new(
+            CONFLICT,
+            format!("{path} has the data of machine {node} of cluster {cluster}"),
+        )
+        .hint(format!("if another machine still has its system disk, {}", self.way_back()))
+        .hint("if none has, add --new-ca on one of them; the clients must then join again")
+        .hint("for another cluster, give --data-dir an empty directory")
+    }
+
+    /// Fails if a machine still runs with the CA. A new one would only cut this machine off.
+    pub(super) fn check_ca_is_lost(&self) -> Result<(), Failure> {
+        let known = self.record.ca_certificates();
+        let has_ca = |address: String| {
+            let Some(server) = Server::with_tls_at(&[address]) else { return false };
+            let client = Client::with_tls(server, Some(Tls::unverified())).with_timeout(TIMEOUT);
+            let listed = client.ask(&requests::public_ca());
+            listed.is_ok_and(|it| it.certificates.iter().any(|ca| known.contains(ca)))
+        };
+        let running = thread::scope(|scope| {
+            let apis = self.record.control_apis().into_iter();
+            let calls = Vec::from_iter(apis.map(|(name, at)| (name, scope.spawn(|| has_ca(at)))));
+            calls.into_iter().find_map(|(name, call)| call.join().ok()?.then_some(name))
+        });
+        let Some(other) = running else { return Ok(()) };
+        Err(Failure::new(CONFLICT, format!("machine {other} runs, and has the cluster's CA"))
+            .hint(self.way_back()))
+    }
+
+    fn way_back(&self) -> String {
+        format!("run `nbdctl invite machine {} --replace` there, and its line here", self.node)
+    }
+}
