@@ -70,6 +70,8 @@ pub struct NodeView {
     pub answer: Result<v1::GetNodeReply, String>,
     /// `None` if the node does not report its time.
     pub(crate) clock: Option<ClockOffset>,
+    /// The node runs, but it and this control API do not accept each other's certificates.
+    pub(crate) is_denied: bool,
 }
 
 impl Overview {
@@ -128,7 +130,8 @@ impl Overview {
             let cluster = cluster.clone();
             async move {
                 let round_trip = RoundTrip::begin();
-                let answer = cluster.node(&name, &grpc, with_space).await.and_then(|reply| {
+                let (answer, is_denied) = cluster.node_or_denial(&name, &grpc, with_space).await;
+                let answer = answer.and_then(|reply| {
                     if reply.node == name {
                         Ok(reply)
                     } else {
@@ -137,7 +140,7 @@ impl Overview {
                 });
                 let facts = answer.as_ref().ok().and_then(|reply| reply.facts.as_ref());
                 let clock = facts.map(|facts| round_trip.end(facts.now_ms));
-                (name, NodeView { grpc, answer, clock })
+                (name, NodeView { grpc, answer, clock, is_denied })
             }
         });
         self.nodes = replies.await.into_iter().collect();

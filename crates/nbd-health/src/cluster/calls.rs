@@ -307,14 +307,26 @@ impl Cluster {
         grpc: &str,
         with_space: bool,
     ) -> Result<v1::GetNodeReply, String> {
-        let channel = self.channel_to(name, grpc)?;
+        self.node_or_denial(name, grpc, with_space).await.0
+    }
+
+    /// Like [`Self::node`]. Also returns whether the call has failed because of a certificate.
+    pub(crate) async fn node_or_denial(
+        &self,
+        name: &str,
+        grpc: &str,
+        with_space: bool,
+    ) -> (Result<v1::GetNodeReply, String>, bool) {
         let request = v1::GetNodeRequest { cluster: self.config().name().to_string(), with_space };
+        let mut is_denied = false;
         let call = async {
+            let channel = self.channel_to(name, grpc)?;
             let reply = control(channel).get_node(with_timeout(NODE_DEADLINE, request)).await;
+            is_denied = reply.as_ref().is_err_and(nbd_rpc::is_denied);
             reply.map(tonic::Response::into_inner).map_err(|status| reason(&status))
         };
         let late = |_| Err(format!("no answer within {} s", NODE_DEADLINE.as_secs()));
-        let reply = tokio::time::timeout(NODE_DEADLINE, call).await.unwrap_or_else(late)?;
-        self.check_id(grpc, &reply).map(|()| reply)
+        let reply = tokio::time::timeout(NODE_DEADLINE, call).await.unwrap_or_else(late);
+        (reply.and_then(|reply| self.check_id(grpc, &reply).map(|()| reply)), is_denied)
     }
 }

@@ -20,7 +20,12 @@ fn shard(members: Vec<v1::Member>) -> v1::GetShardReply {
 /// An overview of `shards` in which all nodes are down.
 fn overview(shards: Vec<v1::GetShardReply>) -> Overview {
     let nodes = shards.iter().flat_map(members).map(|member| node_of(member).to_owned());
-    let down = NodeView { grpc: "x:1".to_owned(), answer: Err("down".to_owned()), clock: None };
+    let down = NodeView {
+        grpc: "x:1".to_owned(),
+        answer: Err("down".to_owned()),
+        clock: None,
+        is_denied: false,
+    };
     let nodes = nodes.map(|node| (node, down.clone())).collect();
     let shards = (0..).map(ShardId).zip(shards.into_iter().map(Ok)).collect();
     Overview { shards, nodes, ..Overview::default() }

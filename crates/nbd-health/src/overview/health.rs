@@ -46,7 +46,9 @@ impl Overview {
             advice.push("the loss of one more voter stops I/O".to_owned());
         }
         let down = self.down_nodes(shard);
-        if !down.is_empty() {
+        if let Some(denied) = self.advice_for_denied(&down) {
+            advice.push(denied);
+        } else if !down.is_empty() {
             let remedy = self.remedy_for_loss(shard, members, &down);
             advice.push(format!("start {}, or {remedy}", down.join(", ")));
         }

@@ -45,10 +45,13 @@ impl Overview {
         if !down.is_empty() && self.is_forming() {
             return Some(format!("waiting for {} to form the cluster", down.join(" and ")));
         }
-        let verb = if down.len() == 1 { "is" } else { "are" };
-        (all.div_ceil(2)..all)
-            .contains(&down.len())
-            .then(|| format!("shard {shard} has no majority: {} {verb} down", down.join(", ")))
+        let (names, verb) = (down.join(", "), if down.len() == 1 { "is" } else { "are" });
+        (all.div_ceil(2)..all).contains(&down.len()).then(|| {
+            if down.iter().all(|node| self.is_denied(node)) {
+                return format!("shard {shard} has no majority from here: TLS fails to {names}");
+            }
+            format!("shard {shard} has no majority: {names} {verb} down")
+        })
     }
 
     /// What to do about a shard that does not answer.
@@ -64,6 +67,11 @@ impl Overview {
             return "nodes run, but links to them drop large packets, so this control API may not \
                     see the leader: correct the MTU, and run `nbdctl health` on another machine"
                 .to_owned();
+        }
+        if let Some(advice) = self.advice_for_denied(&down) {
+            return format!(
+                "{advice}. Recover nothing, and run `nbdctl health` on another machine"
+            );
         }
         if down.is_empty() {
             return format!(
@@ -84,6 +92,24 @@ impl Overview {
              for `nbdctl recover`{last_resort}",
             down.join(", ")
         )
+    }
+
+    /// What to do if some of the nodes that are `down` run, but with certificates that do not fit.
+    pub(super) fn advice_for_denied(&self, down: &[&str]) -> Option<String> {
+        let denied = Vec::from_iter(down.iter().copied().filter(|node| self.is_denied(node)));
+        let remedy = if self.access.as_ref().is_some_and(|access| !access.has_bundle) {
+            "a machine that is revoked, or has missed a change of the CA, must join with the token \
+             of `nbdctl invite machine NAME --replace`; otherwise check the clocks"
+        } else {
+            "check the CAs, the certificates and the clocks on both sides"
+        };
+        let verb = if denied.len() == 1 { "runs" } else { "run" };
+        (!denied.is_empty())
+            .then(|| format!("{} {verb}, but TLS fails: {remedy}", denied.join(", ")))
+    }
+
+    fn is_denied(&self, node: &str) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.is_denied)
     }
 
     /// Whether nodes answer, and nothing shows that their cluster has ever run.

@@ -87,6 +87,26 @@ mod long {
     }
 
     #[test]
+    fn both_sides_name_the_way_back_for_a_machine_that_has_missed_a_change_of_the_ca() {
+        let root = tempfile::tempdir().unwrap();
+        let [a, _b, mut c] = three_machines(root.path());
+        c.stop();
+        a.run(&["ca", "rotate", "--force", "--timeout=10s"]);
+        c.boot();
+        let own = format!("--server=127.0.0.1:{}", c.api);
+        for mut health in [a.nbdctl(&["health"]), c.nbdctl(&["health", &own])] {
+            wait_until("the advice", || {
+                let text = String::from_utf8(health.output().unwrap().stdout).unwrap();
+                let text = Vec::from_iter(text.split_whitespace()).join(" ");
+                text.contains("invite machine NAME --replace") && !text.contains("give-up")
+            });
+        }
+        c.kill();
+        c.start_with(&["join", &a.invite(&["machine", "c", "--replace"])]);
+        a.wait_for_three_copies();
+    }
+
+    #[test]
     fn a_restart_stops_at_a_machine_that_does_not_return() {
         let root = tempfile::tempdir().unwrap();
         let a = Machine::init(root.path(), "a");
