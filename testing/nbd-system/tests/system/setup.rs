@@ -4,6 +4,7 @@ mod access;
 mod bad_input;
 mod clock;
 mod console;
+mod decade;
 mod earlier_words;
 mod enrolment;
 mod killed;
