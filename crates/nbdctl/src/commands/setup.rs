@@ -4,7 +4,7 @@
 //! settings, and start the services. Each step can be repeated after a crash.
 //!
 //! - `init`, `join`: the order of the steps.
-//! - `change`: gives a machine a new address, port or data directory.
+//! - `change`, `moved_data`: give a machine a new address, port or data directory.
 //! - `lost_ca`: takes a data disk back when the CA is lost.
 //! - `leave`, `standing`: undo a setup, unless the cluster needs the machine.
 //! - `installation`: installs the program and its units, if no package has done so.
@@ -28,6 +28,7 @@ mod layout;
 pub(crate) mod leave;
 mod lost_ca;
 mod machine;
+mod moved_data;
 mod progress;
 mod services;
 mod settings;

@@ -56,7 +56,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     }
     let installation = Installation::plan(&layout)?;
     let known = earlier.as_ref().and_then(|earlier| earlier.machine.as_ref());
-    let machine = args.machine.resolve(&layout, known, &[])?;
+    let machine = args.machine.resolve(&layout, earlier.as_ref(), &[])?;
     if let Some(known) = known {
         machine.check_certified_as(known)?;
     }
@@ -75,6 +75,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         name: machine.name.clone(),
         nodes: disk.as_ref().map(DataDisk::other_nodes).unwrap_or_default(),
         machine: Some(machine.clone()),
+        first_data_dir: None,
         former: None,
         has_new_ca: disk.is_some(),
         may_delete_data: false,

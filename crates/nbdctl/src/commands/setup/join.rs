@@ -135,7 +135,7 @@ impl Joining {
     fn add_machine(&self, flags: &MachineFlags) -> Result<(), Failure> {
         let layout = &self.layout;
         let known = self.earlier.as_ref().and_then(|earlier| earlier.machine.as_ref());
-        let machine = flags.resolve(layout, known, &self.token.addresses)?;
+        let machine = flags.resolve(layout, self.earlier.as_ref(), &self.token.addresses)?;
         let is_configured = self.earlier.as_ref().is_some_and(|it| it.stage >= Stage::Configured);
         if !is_configured || self.certified_by_token().is_none() {
             machine.check_encryption(layout)?;
@@ -237,6 +237,7 @@ impl Joining {
             name: enrolled.name.clone(),
             nodes: nodes.filter(|address| !own.contains(address)).cloned().collect(),
             machine: machine.cloned(),
+            first_data_dir: None,
             former: None,
             has_new_ca: false,
             may_delete_data: false,

@@ -17,7 +17,7 @@ use super::address::{self, with_port};
 use super::files::Account;
 use super::layout::{self, Layout};
 use super::progress::Progress;
-use super::settings;
+use super::{moved_data, settings};
 use crate::commands::up::{check_ports, print_err};
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
@@ -145,9 +145,10 @@ impl MachineFlags {
     pub(super) fn resolve(
         &self,
         layout: &Layout,
-        earlier: Option<&Machine>,
+        progress: Option<&Progress>,
         contacts: &[String],
     ) -> Result<Machine, Failure> {
+        let earlier = progress.and_then(|progress| progress.machine.as_ref());
         let mut machine = earlier.cloned().map_or_else(|| self.defaults(layout, contacts), Ok)?;
         if self.node.as_ref().is_some_and(|node| node.as_str() != machine.name) {
             let message = format!("this machine already has the name {}", machine.name);
@@ -165,9 +166,15 @@ impl MachineFlags {
         }
         if let Some(data_dir) = &self.data_dir {
             let data_dir = layout::plain_path(data_dir)?;
-            // A script that repeats its flags must not undo a move that a variable has made.
-            let is_repeated = Progress::recorded_data_dir(layout)?.as_ref() == Some(&data_dir);
-            if !is_repeated || earlier.is_none_or(|it| it.identity().is_none()) {
+            // A script may repeat the flags of the first day, long after the data has moved.
+            let is_first = progress.is_some_and(|it| it.first_data_dir.as_ref() == Some(&data_dir));
+            if is_first
+                && data_dir != machine.data_dir
+                && !moved_data::has_data(&machine, &data_dir)
+            {
+                let (old, new) = (data_dir.display(), machine.data_dir.display());
+                print_err(&format!("warning: ignoring {old}, because the data has moved to {new}"));
+            } else {
                 machine.data_dir = data_dir;
             }
         }

@@ -14,6 +14,7 @@ use super::layout::Layout;
 use super::machine::Machine;
 use super::{files, settings};
 use crate::api::Settings;
+use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
 
 const HEADER: &str = "# `nbdctl init` and `nbdctl join` record their work here. Do not edit.\n";
@@ -51,6 +52,9 @@ pub(super) struct Progress {
     pub(super) nodes: Vec<String>,
     /// `None` for a client.
     pub(super) machine: Option<Machine>,
+    /// The data directory before its first move, which a script may still name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) first_data_dir: Option<PathBuf>,
     /// The settings before a change that is not complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) former: Option<Machine>,
@@ -79,11 +83,12 @@ impl Progress {
         };
         // The operator may have moved the data since.
         if progress.stage >= Stage::Configured
-            && progress.former.is_none()
             && let Some(machine) = &mut progress.machine
             && let Some(data_dir) = settings::data_dir(layout, &machine.name)?
+            && data_dir != machine.data_dir
         {
-            machine.data_dir = data_dir;
+            let recorded = std::mem::replace(&mut machine.data_dir, data_dir);
+            progress.first_data_dir.get_or_insert(recorded);
         }
         Ok(Some(progress))
     }
@@ -123,14 +128,18 @@ impl Progress {
         self.invitation.is_none() && !self.has_new_ca
     }
 
+    /// The gRPC addresses that this machine knows of other nodes.
+    pub(super) fn other_nodes(&self) -> Vec<String> {
+        let Some(map) = self.machine.as_ref().and_then(|it| stored_map(&it.data_dir)) else {
+            return self.nodes.clone();
+        };
+        let others = map.nodes.into_iter().filter(|(name, _)| name.as_str() != self.name);
+        others.map(|(_, node)| node.addresses.grpc).collect()
+    }
+
     pub(super) fn add_nodes(&mut self, addresses: &[String]) {
         self.nodes.retain(|known| !addresses.contains(known));
         self.nodes.splice(..0, addresses.iter().cloned());
-    }
-
-    /// The data directory of the last `init` or `join`, even if a variable names another one since.
-    pub(super) fn recorded_data_dir(layout: &Layout) -> anyhow::Result<Option<PathBuf>> {
-        Ok(Self::read(&Self::path(layout))?.and_then(|it| it.machine).map(|it| it.data_dir))
     }
 
     /// How to ask the recorded nodes, and those at the `further` addresses, for the map.

@@ -40,7 +40,7 @@ pub(super) fn repeat(
     progress: &Progress,
 ) -> Result<(), Failure> {
     let installation = Installation::plan(layout)?;
-    let machine = flags.resolve(layout, progress.machine.as_ref(), &progress.nodes)?;
+    let machine = flags.resolve(layout, Some(progress), &progress.other_nodes())?;
     let _lock = Progress::lock(layout, Some(progress))?;
     installation.complete()?;
     start_again(layout, &machine, &flags.peers, progress.clone())

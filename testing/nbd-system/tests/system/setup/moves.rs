@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::process::Command;
-use std::time::{Duration, SystemTime};
 
 use nbd_testkit::{nbdctl, wait_until};
 
@@ -44,18 +43,30 @@ fn a_machine_takes_only_the_newest_copy_of_its_data() {
     let settings = || ["setup.toml", "a.env"].map(|it| fs::read(old.with_file_name(it)).unwrap());
     let before = settings();
     refuses(&mut a.command(&["init", "prod", &to_empty]), 3, "has no data of node a");
-    let copy = || exits(Command::new("cp").arg("-aT").arg(&old).arg(&new), 0);
+    let copy = || {
+        let _ = fs::remove_dir_all(&new);
+        exits(Command::new("cp").arg("-r").arg(&old).arg(&new), 0);
+    };
     copy();
-    let later = SystemTime::now() + Duration::from_secs(2);
-    File::open(old.join("data")).unwrap().set_modified(later).unwrap();
-    refuses(&mut a.command(&["init", "prod", &to_new]), 3, "is older than");
+    File::options().write(true).open(new.join("data")).unwrap().set_len(1).unwrap();
+    refuses(&mut a.command(&["init", "prod", &to_new]), 3, "data differs");
+    copy();
+    a.start_with(&["join"]);
+    a.run(&["volume", "create", "later", "--size=1MiB"]);
+    a.stop();
+    refuses(&mut a.command(&["init", "prod", &to_new]), 3, "no exact copy");
     assert!(settings() == before && !empty.exists());
 
     copy();
     a.start_with(&["init", "prod", &to_new]);
     a.stop();
-    fs::remove_dir_all(&old).unwrap();
-    a.start_with(&["join"]);
+    // The first command of a script finds the old copy, while the new disk is not mounted.
+    fs::rename(&new, &empty).unwrap();
+    a.spawn(a.command(&["init", "prod", &flag("data-dir", &old)]));
+    wait_until("the node", || a.errors().contains("waiting for the data disk"));
+    fs::rename(&empty, &new).unwrap();
+    a.wait_until_serving();
+    assert!(a.errors().contains("the data has moved"));
     sample.check(&a);
 }
 

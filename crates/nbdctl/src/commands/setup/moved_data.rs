@@ -1,0 +1,107 @@
+//! Checks a new `--data-dir`. A node that starts from an old copy has lost writes and votes.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use nbd_store::identity::HARMLESS_FILES;
+
+use super::layout::Layout;
+use super::machine::Machine;
+use super::progress::Progress;
+use super::{files, systemd};
+use crate::failure::{CONFLICT, Failure};
+
+/// Marks a directory that the node has left. It counts even while the newer one is not mounted.
+const LEFT_FILE: &str = "moved-away";
+
+/// It can hold terabytes, and each change of it also changes the log or the metadata.
+const DATA_FILE: &str = "data";
+
+/// Whether the node could start from `dir`, as far as that directory alone can tell.
+pub(super) fn has_data(machine: &Machine, dir: &Path) -> bool {
+    let mut there = machine.clone();
+    dir.clone_into(&mut there.data_dir);
+    there.identity().is_some() && !dir.join(LEFT_FILE).exists()
+}
+
+/// Fails unless the directory of `wanted` can take the place of the `present` one.
+pub(super) fn check(
+    layout: &Layout,
+    present: &Machine,
+    wanted: &Machine,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let (old, new, name) = (present.data_dir.display(), wanted.data_dir.display(), &wanted.name);
+    let refuse = |problem: String, hint: String| Err(Failure::new(CONFLICT, problem).hint(hint));
+    wanted.check_data(progress.cluster_id.as_deref())?;
+    if wanted.identity().is_none() {
+        let invite = format!("`nbdctl invite machine {name} --replace`");
+        let hint = format!("move the data there first; for an empty disk, join with {invite}");
+        return refuse(format!("{new} has no data of node {name}"), hint);
+    }
+    if present.identity().is_none() {
+        if has_data(wanted, &wanted.data_dir) {
+            return Ok(());
+        }
+        let hint = format!("mount the disk of {old}, which has the newer data");
+        return refuse(format!("{new} is an old copy, which the node has left"), hint);
+    }
+    let [_, _, unit] = systemd::units(present);
+    if layout.uses_systemd() && systemd::is_active(&unit)? {
+        let hint = format!("run `systemctl stop {unit}`, and copy the directory after that");
+        return refuse(format!("the node still runs in {old}"), hint);
+    }
+    let different = first_difference(&present.data_dir, &wanted.data_dir);
+    let Some(path) = different.with_context(|| format!("cannot compare {old} with {new}"))? else {
+        return Ok(());
+    };
+    let hint = format!("the node's data is in {old}: copy it with `cp -a` into an empty directory");
+    refuse(format!("{new} is no exact copy of {old}: {} differs", path.display()), hint)
+}
+
+/// Call this once the node's settings name the directory of `machine`.
+pub(super) fn mark_left(former: &Machine, machine: &Machine) -> anyhow::Result<()> {
+    if former.identity().is_some() {
+        let text = format!("The node has moved to {}.\n", machine.data_dir.display());
+        files::write(&former.data_dir.join(LEFT_FILE), &text, 0o644)?;
+    }
+    // A copy of a marked directory has the mark, and so has the same directory under another path.
+    files::remove(&machine.data_dir.join(LEFT_FILE))
+}
+
+/// The first file below `new` that is missing, surplus or not like that below `old`.
+fn first_difference(old: &Path, new: &Path) -> io::Result<Option<PathBuf>> {
+    let different = Ok(Some(new.to_owned()));
+    let (Ok(of_old), Ok(of_new)) = (fs::metadata(old), fs::metadata(new)) else { return different };
+    if (of_old.dev(), of_old.ino()) == (of_new.dev(), of_new.ino()) {
+        return Ok(None);
+    }
+    if !of_old.is_dir() || !of_new.is_dir() {
+        let is_same = of_old.len() == of_new.len()
+            && (old.ends_with(DATA_FILE) || has_same_content(old, new)?);
+        return if is_same { Ok(None) } else { different };
+    }
+    let mut names = [files::names_in(old), files::names_in(new)].concat();
+    names.retain(|name| name != LEFT_FILE && !HARMLESS_FILES.contains(&name.as_str()));
+    names.sort_unstable();
+    names.dedup();
+    let mut found = names.iter().map(|name| first_difference(&old.join(name), &new.join(name)));
+    found.find_map(Result::transpose).transpose()
+}
+
+fn has_same_content(one: &Path, other: &Path) -> io::Result<bool> {
+    let open = |path| File::open(path).map(|file| BufReader::with_capacity(1 << 20, file));
+    let (mut one, mut other) = (open(one)?, open(other)?);
+    loop {
+        let (first, second) = (one.fill_buf()?, other.fill_buf()?);
+        let length = first.len().min(second.len());
+        if length == 0 || first[..length] != second[..length] {
+            return Ok(first.is_empty() && second.is_empty());
+        }
+        one.consume(length);
+        other.consume(length);
+    }
+}
