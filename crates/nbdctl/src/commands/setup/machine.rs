@@ -42,6 +42,11 @@ pub(super) struct MachineFlags {
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
 
+    /// Confirm that a router forwards a new --advertise to this machine, whose cards lack it. The
+    /// first `init` or `join` needs no confirmation.
+    #[arg(long, requires = "advertise")]
+    behind_nat: bool,
+
     /// A further name or address for the certificates, such as a floating address. Can be repeated.
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
@@ -192,12 +197,20 @@ impl MachineFlags {
         if is_new_host {
             machine.nat_address = address::check(&machine.host, contacts)?;
         }
+        // A mistyped or former address would send all clients of this machine nowhere.
+        if is_new_host && earlier.is_some() && machine.nat_address.is_some() && !self.behind_nat {
+            return Err(Failure::usage(format!(
+                "{} is not an address of this machine",
+                machine.host
+            ))
+            .hint("correct --advertise; if a router forwards it here, add --behind-nat"));
+        }
         if earlier != Some(&machine) {
             machine.check_input(layout)?;
         }
         if let Some(address) = machine.nat_address {
             nbd_net::own_address::set_nat_address(address);
-            if is_new_host {
+            if is_new_host && !self.behind_nat {
                 print_err(&format!(
                     "warning: no card of this machine has {address}, so a router must forward it \
                      here. If it is mistyped, repeat the command with the right --advertise."
@@ -318,6 +331,7 @@ impl Machine {
     pub(super) fn check_ports(&self, earlier: Option<&Self>) -> Result<(), Failure> {
         let own =
             earlier.map(|it| [[it.nbd.port, it.http.port, it.api.port], it.node_ports].concat());
+        earlier.filter(|earlier| *earlier != self).map_or(Ok(()), |it| self.check_listeners(it))?;
         let flags = ["--nbd", "--http", "--api", "--nbd-port", "--grpc-port", "--http-port"];
         let front = [self.nbd, self.http, self.api].map(|listener| self.listen_address(listener));
         let mut wanted = Vec::new();
@@ -333,6 +347,29 @@ impl Machine {
             Failure::with_code(CONFLICT, &error)
                 .hint("stop the program that has the port, or give that flag another port")
         })
+    }
+
+    /// Finds the mistakes that no trial of a port shows, because the `earlier` services have it.
+    fn check_listeners(&self, earlier: &Self) -> Result<(), Failure> {
+        let (front, former) =
+            ([self.nbd, self.http, self.api], [earlier.nbd, earlier.http, earlier.api]);
+        let all = [front, self.node_ports.map(Listener::at)].concat();
+        for (index, listener) in all.iter().enumerate() {
+            let (host, port) = (listener.own_host(), listener.port);
+            let is_apart =
+                |it: &Listener| it.own_host().zip(host.clone()).is_some_and(|it| it.0 != it.1);
+            let problem = if all[..index].iter().any(|it| it.port == port && !is_apart(it)) {
+                format!("two services of this machine would have port {port}")
+            } else if let Some(host) =
+                host.filter(|it| !former.contains(listener) && address::is_lost(it))
+            {
+                format!("{host} is not an address of this machine")
+            } else {
+                continue;
+            };
+            return Err(Failure::new(CONFLICT, problem).hint("correct the flags of the ports"));
+        }
+        Ok(())
     }
 
     /// Fails if the node's service would refuse the disk of the data directory.

@@ -18,6 +18,16 @@ fn a_single_machine_takes_a_new_address_and_a_client_learns_it() {
     let sample = Sample::store(&a);
     a.stop();
 
+    let before = fs::read(a.dir.join("setup.toml")).unwrap();
+    for (flag, code, words) in [
+        ("--advertise=192.0.2.1".to_owned(), 64, "--behind-nat"),
+        (format!("--api={}", a.nbd), 3, "two services"),
+        (format!("--nbd=192.0.2.1:{}", a.nbd), 3, "not an address of this machine"),
+    ] {
+        refuses(nbdctl().args(["join", &flag, "--dir"]).arg(&a.dir), code, words);
+    }
+    assert!(fs::read(a.dir.join("setup.toml")).unwrap() == before);
+
     a.host = "127.0.0.2";
     a.start_with(&["join"]);
     sample.check(&a);

@@ -31,7 +31,7 @@ mod long {
         started a.out; grep -o 'cb1-.*' a.out >token
         b="ip netns exec b $0"
         $b join - --dir=b --node=b --advertise=10.9.0.3 <token || test $? = 4
-        $b join - --dir=b --advertise=10.9.0.2 <token >b.out &
+        $b join - --dir=b --advertise=10.9.0.2 --behind-nat <token >b.out &
         started b.out
         until $b --config=b/nbdctl.toml balancer list | grep -q '^b .* up'; do sleep 0.1; done
         head -c 1M /dev/urandom >image
