@@ -61,3 +61,6 @@ pub(crate) const FORGETTING_INTERVAL: SignedDuration = SignedDuration::from_hour
 /// The room for earlier lists in `ca-crl.pem`. They refuse what a wrong clock or a recovery has
 /// taken out of the record. A full record has a list of a third of this size.
 pub(crate) const EARLIER_LISTS_BYTES_MAX: usize = 512 << 10;
+
+/// So many revoked certificates take a seventh of a record. With more, it begins to save room.
+pub(crate) const FEW_REVOKED_MAX: usize = 200;

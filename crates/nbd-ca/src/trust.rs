@@ -13,9 +13,9 @@ use nbd_tls::files::{CA_CERT, CA_CRL};
 use nbd_tls::names::CA_NAME;
 use nbd_tls::pem::blocks;
 
-use crate::Error;
 use crate::files::{self, Content};
 use crate::limits::EARLIER_LISTS_BYTES_MAX;
+use crate::{Authority, CONTROL, Error};
 
 /// One revocation list.
 struct List {
@@ -57,6 +57,16 @@ pub fn missing_trust(dir: &Path, trust: &Trust) -> Unstored {
         Ok(next) if cas(&next) == cas(&present) => Unstored::Lists(trust.revocation_lists.clone()),
         Ok(next) => Unstored::Cas(next.ca_certificates),
         Err(_) => Unstored::Nothing,
+    }
+}
+
+impl Authority {
+    /// Adds the lists that the control API's directory has kept, for a machine that joins.
+    pub(crate) fn with_earlier_lists(&self, trust: Trust) -> Trust {
+        let dir = self.directory(CONTROL);
+        let revocation_lists = files::read(&dir.join(CA_CRL)).unwrap_or_default();
+        let present = Trust { revocation_lists, ..trust.clone() };
+        updated(&present, &trust, &dir).unwrap_or(trust)
     }
 }
 

@@ -177,6 +177,12 @@ impl Tls {
         self.0.loaded.borrow().is_revoked(certificate)
     }
 
+    /// Whether a revocation list of any CA has this serial number.
+    #[must_use]
+    pub fn lists_as_revoked(&self, serial: &str) -> bool {
+        self.loaded().revoked.iter().any(|(_, listed)| listed == serial)
+    }
+
     /// Ends when `certificate` is revoked. A [`Stream`](crate::Stream) does not need this: it
     /// closes itself.
     #[must_use]

@@ -236,7 +236,11 @@ impl AccessRecord {
             name,
             project: None,
             certificates,
-            trust: self.trust(ca)?,
+            trust: if is_machine {
+                ca.with_earlier_lists(self.trust(ca)?)
+            } else {
+                self.trust(ca)?
+            },
             api,
             nbd,
             token: None,

@@ -2,7 +2,7 @@
 //!
 //! | entry | leaves |
 //! | --- | --- |
-//! | a revoked certificate | one to four months after both its end and its revocation |
+//! | a revoked certificate | once the cluster has run after its end; with many, by the clock alone |
 //! | a superseded certificate | a year after its end |
 //! | a client | with its last revoked certificate, or once the cluster has run a year without it |
 //! | a revoked machine or process | after a change of the CA, because it may have the old key |
@@ -10,7 +10,9 @@
 use jiff::{SignedDuration, Timestamp};
 
 use super::{AccessRecord, Shared};
-use crate::limits::{DAY, DAYS_MAX, FORGETTING_INTERVAL, KEPT_FOR, REVOKED_KEPT_FOR};
+use crate::limits::{
+    DAY, DAYS_MAX, FEW_REVOKED_MAX, FORGETTING_INTERVAL, KEPT_FOR, REVOKED_KEPT_FOR,
+};
 use crate::record::{Holder, Issued, Record};
 use crate::validity::now;
 
@@ -19,6 +21,9 @@ pub(super) struct Horizon {
     now: Timestamp,
     /// A revocation before this time has spread, and a certificate that ended then is refused.
     settled: Timestamp,
+    /// Revoked certificates that ended before this time leave. A clock that is wrong for less than
+    /// a month cannot move it, unless the record needs the room.
+    revoked_until: Option<Timestamp>,
     cas: Vec<String>,
     oldest_ca_created_at: Timestamp,
     /// The last time at which the cluster is known to have run, at least a year ago.
@@ -31,9 +36,12 @@ impl Horizon {
         let past_step = now.as_second().rem_euclid(FORGETTING_INTERVAL.as_secs());
         let processes = record.holders.iter().filter(|holder| holder.role.is_process());
         let renewals = processes.flat_map(|it| &it.certificates).map(|it| it.issued_at);
+        let settled = now - SignedDuration::from_secs(past_step) - REVOKED_KEPT_FOR;
+        let ran_lately = renewals.clone().filter(|time| *time < settled).max();
         Self {
             now,
-            settled: now - SignedDuration::from_secs(past_step) - REVOKED_KEPT_FOR,
+            settled,
+            revoked_until: if record.has_many_revoked() { Some(settled) } else { ran_lately },
             cas: record.cas.iter().map(|ca| ca.id.clone()).collect(),
             oldest_ca_created_at: record.cas[0].not_after - DAY * DAYS_MAX.into(),
             ran_at: renewals.filter(|time| *time < now - KEPT_FOR).max(),
@@ -56,14 +64,20 @@ impl Horizon {
 
     fn forgets(&self, issued: &Issued) -> bool {
         match issued.revoked_at {
-            Some(time) => time < self.settled && self.is_past(issued),
+            Some(time) => {
+                let has_ended = self.revoked_until.is_some_and(|until| issued.not_after < until);
+                time < self.settled && (has_ended || !self.cas.contains(&issued.ca))
+            }
             None => issued.not_after < self.now - KEPT_FOR,
         }
     }
 
     fn forgets_holder(&self, holder: &Holder) -> bool {
         let is_over = |issued: &Issued| match issued.revoked_at {
-            Some(time) if may_sign(holder) => time < self.oldest_ca_created_at,
+            Some(time) if may_sign(holder) => {
+                // The clock tells whether it may also have got the key of the next CA.
+                !self.cas.contains(&issued.ca) && time < self.oldest_ca_created_at
+            }
             Some(_) => true,
             // A cluster that was off, or a clock that has jumped, must cost no client its place.
             None => !may_sign(holder) && self.ran_at.is_some_and(|time| issued.not_after < time),
@@ -75,7 +89,7 @@ impl Horizon {
 impl AccessRecord {
     /// Drops what nobody can use any more.
     pub fn prune(&mut self) {
-        let (horizon, revoked) = (Horizon::of(&self.0), self.revoked_count());
+        let (horizon, revoked) = (Horizon::of(&self.0), self.0.revoked_count());
         self.0.holders.retain(|holder| !horizon.forgets_holder(holder));
         for holder in &mut self.0.holders {
             let newest = holder.certificates.pop();
@@ -86,7 +100,7 @@ impl AccessRecord {
             }
         }
         // Only a new number gets shorter lists signed.
-        self.0.crl_number += u64::from(self.revoked_count() < revoked);
+        self.0.crl_number += u64::from(self.0.revoked_count() < revoked);
         let (now, Shared { tokens, invitations, .. }) = (horizon.now, self.shared_mut());
         tokens.retain(|token| token.removed_at.is_none_or(|time| time > now - KEPT_FOR));
         // For a day, a late join learns that its invitation has expired.
@@ -99,9 +113,15 @@ impl AccessRecord {
         pruned.prune();
         pruned
     }
+}
 
-    pub(super) fn revoked_count(&self) -> usize {
-        let all = self.0.holders.iter().flat_map(|holder| &holder.certificates);
+impl Record {
+    pub(super) fn has_many_revoked(&self) -> bool {
+        self.revoked_count() > FEW_REVOKED_MAX
+    }
+
+    fn revoked_count(&self) -> usize {
+        let all = self.holders.iter().flat_map(|holder| &holder.certificates);
         all.filter(|issued| issued.revoked_at.is_some()).count()
     }
 }

@@ -17,14 +17,11 @@ use super::forgetting::may_sign;
 use crate::Role;
 use crate::record::{Holder, Issued, Record};
 
-/// Earlier releases cannot read the short form, and a record with fewer entries does not need it.
-const UNPACKED_MAX: usize = 200;
-
 impl AccessRecord {
     /// Whether [`Self::pack`] would gain much room.
     #[must_use]
     pub fn should_pack(&self) -> bool {
-        self.shared().revoked.is_none() && self.revoked_count() > UNPACKED_MAX
+        self.shared().revoked.is_none() && self.0.has_many_revoked()
     }
 
     /// From now on, the text has the short form. That needs format level 8.

@@ -14,10 +14,13 @@ use crate::validity::now;
 use crate::{Authority, Error, Validity};
 
 impl AccessRecord {
-    /// Whether [`Self::reissue`] knows the key of `request`.
+    /// Whether [`Self::reissue`] knows the key of `request`, and `tls` knows no revocation of it.
+    /// A control API of an earlier release can merge a forgotten client back, without that.
     #[must_use]
-    pub fn knows_client(&self, request: &str) -> bool {
-        parse_request(request).is_ok_and(|it| self.find_client(&it.public_key).is_some())
+    pub fn knows_client(&self, request: &str, tls: &nbd_tls::Tls) -> bool {
+        let index = parse_request(request).ok().and_then(|it| self.find_client(&it.public_key));
+        let newest = index.and_then(|index| self.0.holders[index].certificates.last());
+        newest.is_some_and(|newest| !tls.lists_as_revoked(&newest.serial))
     }
 
     /// Returns a valid certificate for the key in `request`, in PEM format. The record grows only

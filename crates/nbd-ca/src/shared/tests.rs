@@ -552,6 +552,10 @@ fn an_old_copy_brings_no_forgotten_client_back_and_machines_wait_for_a_new_ca() 
     for record in [&mut *record, &mut old_copy] {
         age(record, 3000);
     }
+    assert_eq!(names(&record.pruned()), ["a", "b", "web"], "the clock may have jumped");
+    record.0.holders[0].certificates[0].issued_at = now() - DAY * 121;
+    // The clock was ahead when it made the CA.
+    record.0.cas[0].not_after += DAY;
     record.prune();
     record.merge(&old_copy.0).unwrap();
     assert_eq!(names(record), ["a", "b"]);
@@ -579,7 +583,7 @@ fn a_directory_keeps_the_latest_forgotten_revocations_within_a_limit() {
     let mut cluster = Cluster::new();
     let web = certificate(&cluster.add(Client, "web"));
     let Cluster { ca, record, .. } = &mut cluster;
-    let (dir, empty) = (ca.directory(BALANCER), record.clone());
+    let (dir, empty) = (ca.directory(CONTROL), record.clone());
     for round in 0..10 {
         // A clock that was far ahead has taken all revocations out of the record.
         record.0.holders.clone_from(&empty.0.holders);
@@ -589,8 +593,10 @@ fn a_directory_keeps_the_latest_forgotten_revocations_within_a_limit() {
         }
         install_trust(&dir, &record.trust(ca).unwrap()).unwrap();
     }
-    assert!(Tls::open(&dir).unwrap().is_revoked(&web));
     assert!(dir.join("ca-crl.pem").metadata().unwrap().len() < 640 << 10);
+    record.0.holders = empty.0.holders;
+    let joined = cluster.add(Machine, "b").join(BALANCER);
+    assert!([dir, joined].iter().all(|dir| Tls::open(dir).unwrap().is_revoked(&web)));
 }
 
 #[test]
@@ -647,12 +653,18 @@ fn only_the_newest_key_of_a_valid_client_gets_a_certificate_again() {
     age(record, 250);
     record.sign_renewal(ca, &certificate(&renewed), RenewalRequest::new().unwrap().pem()).unwrap();
     age(record, 500);
+    let tls = Tls::open(&ca.directory(CONTROL)).unwrap();
     for dir in [&gone, &renewed, &ca.directory(ROOT)] {
         let request = RenewalRequest::for_present_key(dir).unwrap();
-        assert!(!record.knows_client(request.pem()));
+        assert!(!record.knows_client(request.pem(), &tls));
         assert!(matches!(record.reissue(ca, request.pem()), Err(Error::UnknownKey)));
     }
     let request = RenewalRequest::for_present_key(&web).unwrap();
+    assert!(record.knows_client(request.pem(), &tls));
+    let mut forgotten = record.clone();
+    forgotten.revoke("web").unwrap();
+    tls.load_revocations(forgotten.trust(ca).unwrap().revocation_lists);
+    assert!(!record.knows_client(request.pem(), &tls), "an earlier release has merged it back");
     for _ in 0..2 {
         request.install_client(&web, &record.reissue(ca, request.pem()).unwrap()).unwrap();
         assert_eq!(record.0.holders[4].certificates.len(), 2);

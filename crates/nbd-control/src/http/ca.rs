@@ -25,8 +25,7 @@ use crate::service::state::Api;
 
 /// List certificates
 ///
-/// Superseded certificates leave the list a year after they expire, and revoked ones within four
-/// months.
+/// Superseded and revoked certificates leave the list about a year after they expire, or sooner.
 #[utoipa::path(
     get, path = "/ca/certificates", tag = "access", operation_id = "listCertificates",
     responses((status = 200, description = "The CAs and certificates.", body = Certificates))

@@ -92,7 +92,11 @@ pub(super) async fn reissue(
     params.none()?;
     let record = enrolment::record(&api, encrypted.is_some())?;
     let request = body.and_then(signing_request);
-    let is_known = request.as_ref().is_ok_and(|request| record.knows_client(request));
+    let is_known = request
+        .as_ref()
+        .ok()
+        .zip(api.tls.as_ref())
+        .is_some_and(|(request, tls)| record.knows_client(request, tls));
     api.count_enrolment(is_known)?;
     let request = request?;
     // A stranger must cause no work for the leader.
