@@ -64,3 +64,6 @@ pub(crate) const EARLIER_LISTS_BYTES_MAX: usize = 512 << 10;
 
 /// So many revoked certificates take a seventh of a record. With more, it begins to save room.
 pub(crate) const FEW_REVOKED_MAX: usize = 200;
+
+/// Within this time, a second revocation of a name is a repeat of the request, and changes nothing.
+pub(crate) const REPEAT_WITHIN: SignedDuration = SignedDuration::from_secs(60);

@@ -223,7 +223,14 @@ impl Holder {
         self.certificates.last().is_some_and(|newest| newest.revoked_at.is_some())
     }
 
-    /// The lowest generation that is accepted, which is also that of the next certificate.
+    /// The generation of the next certificate. An earlier release signs only the first generation,
+    /// so the newest certificate may not have the highest.
+    pub(crate) fn next_generation(&self) -> u64 {
+        let valid = self.certificates.iter().filter(|issued| issued.revoked_at.is_none());
+        valid.map(|issued| generation(&issued.serial)).fold(self.generation(), u64::max)
+    }
+
+    /// The lowest generation that is accepted.
     ///
     /// A revocation of all certificates raises it to the time of the revocation, in seconds. So it
     /// also passes the generations that a recovery of shard 0 has lost.

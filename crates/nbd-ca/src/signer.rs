@@ -83,7 +83,7 @@ impl Signer {
             return Err(Error::CaExpired);
         }
         let issued = Issued {
-            serial: new_serial(holder.generation()),
+            serial: new_serial(holder.next_generation()),
             ca: self.ca.id.clone(),
             issued_at,
             not_after: validity.not_after.min(self.ca.not_after),

@@ -4,7 +4,7 @@ use nbd_access::Project;
 use nbd_api::access::{Certificates, IssuedCertificate, TrustedCa};
 
 use super::{AccessRecord, bundle};
-use crate::limits::{SHARED_BYTES_MAX, SHARED_CLIENT_BYTES_MAX};
+use crate::limits::{REPEAT_WITHIN, SHARED_BYTES_MAX, SHARED_CLIENT_BYTES_MAX};
 use crate::record::{Holder, Issued};
 use crate::renewal::{find_renewable, parse_request};
 use crate::validity::now;
@@ -74,6 +74,7 @@ impl AccessRecord {
         let had_balancer = !self.addresses().nbd.is_empty();
         let mut serial = None;
         if holder.name == name_or_serial {
+            self.revoke_again(name_or_serial, now() - REPEAT_WITHIN);
             self.revoke_name(name_or_serial);
             // Whoever has the name's key may also have its last or its next invitation.
             self.withdraw(|invited| {

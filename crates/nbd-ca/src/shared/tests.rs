@@ -466,7 +466,7 @@ fn a_lost_join_is_revoked_by_name_or_serial_number() {
     let root = cluster.add(Machine, "b").join(ROOT);
     cluster.record = recovered;
     let serial = certificate(&db).identity.serial.to_ascii_uppercase();
-    for (dir, name) in [(&web, "web"), (&db, &serial), (&root, "root.b")] {
+    for (dir, name) in [(&web, "web"), (&db, &serial), (&root, "b")] {
         assert!(!refuses(&cluster, &cluster.record, dir) && cluster.record.revoke(name).is_err());
         let known = cluster.record.revoke_unknown(name).unwrap();
         assert_eq!(cluster.record.revoke(&known).unwrap().len(), 1);
@@ -671,4 +671,37 @@ fn only_the_newest_key_of_a_valid_client_gets_a_certificate_again() {
         assert_eq!(record.0.holders[4].certificates[1].serial, certificate(&web).identity.serial);
     }
     assert_eq!(record.expiring_clients(), [("renewed".to_owned(), true)]);
+}
+
+#[test]
+fn a_second_revocation_refuses_a_return_that_a_recovery_has_lost() {
+    let mut cluster = Cluster::new();
+    cluster.add(Client, "web");
+    cluster.record.revoke("web").unwrap();
+    age(&mut cluster.record, 1);
+    let mut recovered = cluster.record.clone();
+    let token = cluster.invite(&wish(Client, Some("web"))).unwrap();
+    cluster.join(&token, "again", None).unwrap();
+    let dir = cluster.dir.path().join("again");
+    assert!(!refuses(&cluster, &recovered, &dir));
+    recovered.revoke("web").unwrap();
+    assert!(refuses(&cluster, &recovered, &dir));
+    let number = recovered.revocation_number();
+    recovered.revoke("web").unwrap();
+    assert_eq!(recovered.revocation_number(), number);
+}
+
+#[test]
+fn a_renewal_mends_the_generation_that_an_earlier_release_has_dropped() {
+    let mut cluster = Cluster::new();
+    cluster.add(Machine, "b");
+    let token = cluster.invite(&CreateInvitation { replace: true, ..wish(Machine, Some("b")) });
+    cluster.join(&token.unwrap(), "again", Some("b")).unwrap();
+    let b = Authority::open(&cluster.dir.path().join("again")).unwrap();
+    b.renew(&["b"], &[], None).unwrap();
+    let mut copy = b.shared_copy().unwrap().unwrap().0;
+    copy.holders[4].certificates.last_mut().unwrap().serial = signer::new_serial(0);
+    copy.save(&b.ca_dir()).unwrap();
+    b.renew(&["b"], &[], None).unwrap();
+    assert!(!refuses(&cluster, &cluster.record, &b.directory("b")));
 }

@@ -55,6 +55,12 @@ pub(super) async fn revoke(
 ) -> Result<Json<Revoked>, ErrorResponse> {
     params.only(&["unknown"], &[])?;
     let may_be_unknown = params.flag("unknown")?;
+    if may_be_unknown && !api.knows_revoked_names().await? {
+        return Err(ErrorResponse::conflict(
+            "earlier releases would still admit an unknown name: upgrade all machines, and run \
+             `nbdctl cluster upgrade`",
+        ));
+    }
     let known = api.managed_record()?.certificates().certificates;
     let is_other = known.iter().any(|it| it.name == name && it.role != nbd_ca::Role::Node.as_str());
     let overview = if is_other {

@@ -17,6 +17,8 @@ use nbd_access::Principal;
 use nbd_api::ProblemType;
 use nbd_api::access::TokenRole;
 use nbd_ca::{AccessRecord, Authority};
+use nbd_health::cluster::map::MAP_SHARD;
+use nbd_model::FormatLevel;
 use nbd_tls::{Mode, Tls};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -84,6 +86,13 @@ impl Api {
         let detail =
             "this control API renews no certificates and signs nothing: start it with --ca DIR";
         self.ca.clone().ok_or_else(|| ErrorResponse::conflict(detail))
+    }
+
+    /// Whether the cluster has format level 8. All its machines then refuse revoked names, and read
+    /// their short form.
+    pub(crate) async fn knows_revoked_names(&self) -> Result<bool, ErrorResponse> {
+        let shard = self.cluster.shard(MAP_SHARD, self.cluster.deadline()).await?;
+        Ok(FormatLevel::reported(shard.format_level) >= FormatLevel::ENDED_BRANCHES)
     }
 
     /// Whether a token can identify a caller. Otherwise tokens are ignored.

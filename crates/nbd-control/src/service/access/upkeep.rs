@@ -6,8 +6,6 @@ use std::time::Duration;
 use nbd_api::enrolment::Trust;
 use nbd_api_client::requests;
 use nbd_ca::{AccessRecord, Addresses, Authority, ROOT, RenewalRequest, install_trust};
-use nbd_health::cluster::map::MAP_SHARD;
-use nbd_model::FormatLevel;
 use nbd_service::workers::run_blocking;
 use nbd_tls::Tls;
 use tokio::time::sleep;
@@ -99,7 +97,7 @@ impl Api {
                 return Ok(());
             }
         }
-        if record.should_pack() && self.has_level(FormatLevel::ENDED_BRANCHES).await {
+        if record.should_pack() && self.knows_revoked_names().await.unwrap_or(false) {
             self.change_access(|record, _| {
                 record.pack();
                 Ok(())
@@ -125,11 +123,6 @@ impl Api {
             self.change_access(|_, _| Ok(())).await?;
         }
         keys.and(root)
-    }
-
-    async fn has_level(&self, level: FormatLevel) -> bool {
-        let shard = self.cluster.shard(MAP_SHARD, self.cluster.deadline()).await;
-        shard.is_ok_and(|shard| FormatLevel::reported(shard.format_level) >= level)
     }
 
     /// Gets the key of the next CA from another control API.

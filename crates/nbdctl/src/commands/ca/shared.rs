@@ -104,6 +104,9 @@ fn revoke(
     });
     let revoked = reply?.value()?;
     let mut advice = "All running processes have loaded the revocation.".to_owned();
+    if may_be_unknown {
+        advice += "\nIf this name is that of a machine that was stolen, run `nbdctl ca rotate`.";
+    }
     if revoked.certificates.iter().any(|it| it.machine.is_some()) {
         advice += "\nA machine has the CA's key. If it was stolen, run `nbdctl ca rotate`.";
     } else {
