@@ -6,8 +6,10 @@
 //! A data disk alone gives no access. It takes root on a machine with the key, or a new CA that
 //! only the machines invited from there trust.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
+use jiff::Timestamp;
 use nbd_api::enrolment::{CreateInvitation, Enrol, Enrolled, NewInvitation, NewMachine, Secret};
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +34,8 @@ const SKIPPED_ROTATIONS: u64 = 1000;
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct LocalInvitations {
     invitations: Vec<Invited>,
+    /// When each name was last invited. A later revocation ends its invitation.
+    invited_at: BTreeMap<String, Timestamp>,
 }
 
 impl Authority {
@@ -49,21 +53,26 @@ impl Authority {
         let controls = own.filter(|holder| holder.role == Role::Control);
         let addresses = controls.filter_map(|it| it.enrolment.as_ref()?.address.clone()).collect();
         let (mut record, secret) = (AccessRecord(copy), rand::random());
-        record.check_returning(wish.name.as_deref().unwrap_or_default())?;
+        let name = wish.name.clone().unwrap_or_default();
+        record.returning(&name)?;
         let token = JoinToken { kind: wish.kind, cluster_id, addresses, pin: [0; 32], secret };
         let seconds = Some(wish.seconds.unwrap_or(SECONDS_MAX).min(SECONDS_MAX));
-        record.shared_mut().invitations = self.local_invitations()?;
+        let LocalInvitations { invitations, mut invited_at } = self.local_invitations()?;
+        invited_at.insert(name, now());
+        record.shared_mut().invitations = invitations;
         // A second invitation for a name ends the first one.
         record.shared_mut().invitations.retain(|it| it.name != wish.name);
         let new = record.invite(&CreateInvitation { seconds, ..wish.clone() }, token)?;
-        self.save_local_invitations(&record.shared().invitations).map(|()| new)
+        let invitations = record.shared().invitations.clone();
+        self.save_local_invitations(&LocalInvitations { invitations, invited_at }).map(|()| new)
     }
 
     /// Whether [`Self::invite_alone`] has made this secret.
     #[must_use]
     pub fn has_invited_alone(&self, secret: &Secret) -> bool {
         let digest = Digest::of(secret.0.as_bytes());
-        self.local_invitations().is_ok_and(|all| all.iter().any(|it| it.digest == digest))
+        self.local_invitations()
+            .is_ok_and(|all| all.invitations.iter().any(|it| it.digest == digest))
     }
 
     /// Like [`AccessRecord::enrol`], for a known machine, and without a leader. `stored` is the
@@ -80,11 +89,18 @@ impl Authority {
             record.merge(&copy)?;
         }
         let known = record.shared().invitations.len();
-        record.shared_mut().invitations.extend(self.local_invitations()?);
+        let LocalInvitations { invitations, invited_at } = self.local_invitations()?;
+        record.shared_mut().invitations.extend(invitations);
         let before = record.clone();
         let enrolled = record.enrol(self, request)?;
-        before.check_returning(&enrolled.name)?;
-        self.save_local_invitations(&record.shared_mut().invitations.split_off(known))?;
+        let newest = before.returning(&enrolled.name)?.certificates.last();
+        let is_local = before.find_invitation(&request.secret) >= Some(known);
+        if is_local && newest.and_then(|it| it.revoked_at.as_ref()) > invited_at.get(&enrolled.name)
+        {
+            return Err(Error::Uninvited("is older than the revocation of this machine"));
+        }
+        let invitations = record.shared_mut().invitations.split_off(known);
+        self.save_local_invitations(&LocalInvitations { invitations, invited_at })?;
         record.0.save(&self.ca_dir()).map(|()| enrolled)
     }
 
@@ -119,18 +135,17 @@ impl Authority {
         ca.install_founder(&mut record, &holders, machine).map(|()| ca)
     }
 
-    fn local_invitations(&self) -> Result<Vec<Invited>, Error> {
+    fn local_invitations(&self) -> Result<LocalInvitations, Error> {
         let path = self.ca_dir().join(FILE);
-        let text = if path.exists() { files::read(&path)? } else { return Ok(Vec::new()) };
+        let text = if path.exists() { files::read(&path)? } else { return Ok(<_>::default()) };
         let damaged = |it: toml::de::Error| Error::Damaged { path, reason: it.message().into() };
-        let LocalInvitations { mut invitations } = toml::from_str(&text).map_err(damaged)?;
-        invitations.retain(|invited| invited.expires > now());
-        Ok(invitations)
+        let mut all: LocalInvitations = toml::from_str(&text).map_err(damaged)?;
+        all.invitations.retain(|invited| invited.expires > now());
+        Ok(all)
     }
 
-    fn save_local_invitations(&self, invitations: &[Invited]) -> Result<(), Error> {
-        let all = LocalInvitations { invitations: invitations.to_vec() };
-        let text = toml::to_string(&all).map_err(Error::signing)?;
+    fn save_local_invitations(&self, all: &LocalInvitations) -> Result<(), Error> {
+        let text = toml::to_string(all).map_err(Error::signing)?;
         files::replace(&self.ca_dir(), &[Content::secret(FILE, &text)])
     }
 }
@@ -149,6 +164,8 @@ impl AccessRecord {
         if self.is_replaced_by(&copy) && copy.cas.iter().all(is_in_use) {
             (self.0.cas, self.0.signer) = (copy.cas.clone(), copy.signer.clone());
             self.end_lost_ca();
+            // The first machine may have been removed long ago, and is then revoked once more.
+            self.shared_mut().removals.clear();
             // The disk of the first machine may have an old record. A merge would then take its
             // new certificates for those of a machine that has missed its revocation.
             let is_new = |it: &&Holder| it.machine().is_some() && it.depends_on(&copy.signer);
@@ -186,13 +203,14 @@ impl AccessRecord {
         self.0.crl_number += 1;
     }
 
-    fn check_returning(&self, name: &str) -> Result<(), Error> {
-        if self.machines().iter().any(|machine| machine == name) {
-            return Ok(());
-        }
-        Err(Error::Refused(format!(
-            "{name:?} is revoked or unknown, and only a machine of this cluster can return while \
-             shard 0 has no leader: see `nbdctl ca list`"
-        )))
+    /// The node of the machine `name`. It may be revoked, because its data can still be needed.
+    fn returning(&self, name: &str) -> Result<&Holder, Error> {
+        let found = self.0.holders.iter().find(|it| it.name == name && it.machine() == Some(name));
+        found.ok_or_else(|| {
+            Error::Refused(format!(
+                "the machine {name:?} is unknown, and no new one can join while shard 0 has no \
+                 leader: see `nbdctl ca list`"
+            ))
+        })
     }
 }

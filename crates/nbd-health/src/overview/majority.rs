@@ -86,8 +86,14 @@ impl Overview {
                 down.join(", ")
             );
         }
+        let reinstalled = if down.iter().any(|node| self.is_enrolled(node)) {
+            " A machine with a new system disk returns with `nbdctl invite machine NAME --replace`."
+        } else {
+            ""
+        };
         format!(
-            "start {}; I/O continues once a majority is back. If the data of a majority is lost, \
+            "start {}; I/O continues once a majority is back.{reinstalled} \
+             If the data of a majority is lost, \
              keep all remaining data directories and see \"Lost majority\" in RECOVERY.md \
              for `nbdctl recover`{last_resort}",
             down.join(", ")

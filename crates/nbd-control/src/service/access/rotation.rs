@@ -22,13 +22,16 @@ impl Scope {
         let keepers =
             controls().filter(|it| it.1.as_ref().is_some_and(|it| !it.lacks_ca_keys)).count();
         let is_only_key = keepers == 1 && controls().count() > 1;
+        // The machines with the next key have lost their system disks, so the step starts again.
+        let is_key_lost =
+            step == RotationStep::Trust && keepers == 0 && controls().all(|it| it.1.is_some());
         behind.retain(|(_, loaded)| is_behind(&seen, loaded.as_ref()));
         let mut missing =
             Vec::from_iter(seen.unrotated().iter().map(|(role, name)| format!("{role} {name}")));
         if missing.is_empty() {
             missing.extend(behind.iter().map(|(name, _)| name.to_string()));
         }
-        if !missing.is_empty() && order.force != Some(step) {
+        if !missing.is_empty() && order.force != Some(step) && !is_key_lost {
             return Ok(Rotation { step, missing });
         }
         if is_only_key && step == RotationStep::Trust {

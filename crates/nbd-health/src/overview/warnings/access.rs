@@ -35,7 +35,7 @@ pub struct AccessView {
 
 impl Overview {
     /// Whether `init` or `join` has set up the node or load balancer of this name.
-    pub(super) fn is_enrolled(&self, name: &str) -> bool {
+    pub(crate) fn is_enrolled(&self, name: &str) -> bool {
         self.access.iter().flat_map(|it| &it.machines).any(|(machine, _)| machine == name)
     }
 }

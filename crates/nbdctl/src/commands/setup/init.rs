@@ -52,6 +52,11 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         return Err(layout::other_cluster(&Progress::path(&layout)));
     }
     if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.stage >= Stage::Configured) {
+        if args.new_ca && !earlier.has_new_ca {
+            return Err(Failure::new(CONFLICT, "this machine is set up, and has a CA")
+                .hint("`nbdctl ca rotate` changes the CA of a running cluster")
+                .hint("`nbdctl leave --force` undoes an `init` that ran without the data disk"));
+        }
         return services::repeat(&layout, &args.machine, earlier);
     }
     let installation = Installation::plan(&layout)?;

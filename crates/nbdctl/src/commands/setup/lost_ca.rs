@@ -9,6 +9,7 @@ use nbd_model::ClusterMap;
 use nbd_tls::Tls;
 
 use super::machine::Machine;
+use crate::commands::up::print_err;
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
 
@@ -57,19 +58,30 @@ impl DataDisk {
     pub(super) fn check_ca_is_lost(&self) -> Result<(), Failure> {
         let known = self.record.ca_certificates();
         let has_ca = |address: String| {
-            let Some(server) = Server::with_tls_at(&[address]) else { return false };
+            let server = Server::with_tls_at(&[address])?;
             let client = Client::with_tls(server, Some(Tls::unverified())).with_timeout(TIMEOUT);
-            let listed = client.ask(&requests::public_ca());
-            listed.is_ok_and(|it| it.certificates.iter().any(|ca| known.contains(ca)))
+            let listed = client.ask(&requests::public_ca()).ok()?;
+            Some(listed.certificates.iter().any(|ca| known.contains(ca)))
         };
         let running = thread::scope(|scope| {
             let apis = self.record.control_apis().into_iter();
             let calls = Vec::from_iter(apis.map(|(name, at)| (name, scope.spawn(|| has_ca(at)))));
-            calls.into_iter().find_map(|(name, call)| call.join().ok()?.then_some(name))
+            calls.into_iter().filter_map(|(name, call)| Some((call.join().ok()??, name))).max()
         });
-        let Some(other) = running else { return Ok(()) };
-        Err(Failure::new(CONFLICT, format!("machine {other} runs, and has the cluster's CA"))
-            .hint(self.way_back()))
+        match running {
+            Some((true, other)) => {
+                let problem = format!("machine {other} runs, and has the cluster's CA");
+                return Err(Failure::new(CONFLICT, problem).hint(self.way_back()));
+            }
+            // Its address may belong to another cluster by now, so this is no reason to refuse.
+            Some((false, other)) => print_err(&format!(
+                "warning: a machine with another CA runs at the address of {other}. If it got that \
+                 from --new-ca, invite nobody here, but {}.",
+                self.way_back()
+            )),
+            None => {}
+        }
+        Ok(())
     }
 
     fn way_back(&self) -> String {

@@ -17,6 +17,7 @@ fn a_single_machine_takes_its_data_disk_back_with_a_new_ca() {
     a.run(&["snapshot", "create", "sample@before"]);
     let state = |a: &Machine| [["token", "list"], ["snapshot", "list"]].map(|it| a.json(&it));
     let before = state(&a).map(|list| list[0]["name"].clone());
+    refuses(&mut a.command(&["init", "prod", "--new-ca"]), 3, "leave --force");
     a.lose_system_disk();
 
     refuses(&mut a.command(&["init", "other"]), 3, "another cluster");
@@ -37,6 +38,7 @@ mod long {
 
     use super::*;
     use crate::setup::support::three_machines;
+    use crate::up::support::exits;
 
     fn wait_for_health(machines: [&Machine; 3], sample: &Sample) {
         for machine in machines {
@@ -51,8 +53,10 @@ mod long {
         let [a, mut b, mut c] = three_machines(root.path());
         let me = Client::join(root.path(), "me", &a.invite(&["admin", "me"]));
         let (sample, from_before) = (Sample::store(&a), a.invite(&["machine", "c", "--replace"]));
+        b.kill();
+        a.run(&["ca", "revoke", "b"]);
         let stolen = root.path().join("stolen");
-        fs::rename(b.dir.join("tls/root"), &stolen).unwrap();
+        fs::rename(c.dir.join("tls/root"), &stolen).unwrap();
         [&mut b, &mut c].into_iter().for_each(Machine::lose_system_disk);
 
         refuses(&mut b.command(&["init", "prod", "--new-ca"]), 3, "machine a runs");
@@ -75,6 +79,42 @@ mod long {
         });
         b.lose_system_disk();
         refuses(&mut b.command(&["join", &token]), 5, "used up");
+    }
+
+    #[test]
+    fn a_removed_machine_that_makes_the_new_ca_is_revoked_again() {
+        let root = tempfile::tempdir().unwrap();
+        let [mut a, mut b, mut c] = three_machines(root.path());
+        let d = Machine::join(root.path(), "d", &b.invite(&["machine"]));
+        a.lose_system_disk();
+        wait_until("a leader", || b.can(&["invite", "machine"]));
+        b.run(&["node", "remove", "a", "--wait"]);
+        drop(d);
+        [&mut b, &mut c].into_iter().for_each(Machine::lose_system_disk);
+
+        a.start_with(&["init", "prod", "--new-ca"]);
+        for machine in [&mut b, &mut c] {
+            machine.start_with(&["join", &a.invite(&["machine", &machine.name, "--replace"])]);
+        }
+        wait_until("the new CA in the record", || b.can(&["invite", "machine", "a"]));
+    }
+
+    #[test]
+    fn a_change_of_the_ca_starts_again_after_the_next_key_is_lost() {
+        let root = tempfile::tempdir().unwrap();
+        let [mut a, mut b, mut c] = three_machines(root.path());
+        c.stop();
+        exits(&mut a.nbdctl(&["ca", "rotate", "--timeout=1s"]), 4);
+        [&mut a, &mut b].into_iter().for_each(Machine::lose_system_disk);
+        c.boot();
+        for machine in [&mut a, &mut b] {
+            wait_until("the survivor", || {
+                c.can(&["invite", "machine", &machine.name, "--replace"])
+            });
+            machine.start_with(&["join", &c.invite(&["machine", &machine.name, "--replace"])]);
+        }
+        a.wait_for_three_copies();
+        c.run(&["ca", "rotate"]);
     }
 
     #[test]
