@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use nbd_testkit::{Ext4Image, tools};
 use tempfile::TempDir;
@@ -46,8 +47,21 @@ impl SmallDisk {
         &self.path
     }
 
-    /// Takes all free space, as the files of another program would.
+    /// Takes all free space, as the files of another program would. A service that is replacing a
+    /// file frees the old one a moment later, so this goes on until no space returns.
     pub(crate) fn fill(&self) {
+        let mut filled = self.take_free_space();
+        loop {
+            std::thread::sleep(Duration::from_millis(1500));
+            let before = std::mem::replace(&mut filled, self.take_free_space());
+            if filled == before {
+                return;
+            }
+        }
+    }
+
+    /// Returns the size of the filler.
+    fn take_free_space(&self) -> u64 {
         let path = self.path.join(FILLER);
         let mut file = File::options().create(true).append(true).open(path).unwrap();
         // The file system refuses a large write while it still has room for small ones.
@@ -60,6 +74,7 @@ impl SmallDisk {
             assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
             file.sync_all().unwrap();
         }
+        file.metadata().unwrap().len()
     }
 
     /// Undoes [`Self::fill`].
