@@ -11,7 +11,7 @@ use super::lost_ca::DataDisk;
 use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
 use super::services::Majority;
-use super::{first_start, services, settings};
+use super::{first_start, moved_data, services, settings};
 use crate::failure::{CONFLICT, Failure};
 
 pub(crate) const HELP: &str = "\
@@ -139,6 +139,7 @@ fn check_data(
     })?;
     let id = earlier.map_or_else(|| disk.cluster_id(), |earlier| earlier.cluster_id.clone());
     machine.check_data(id.as_deref())?;
+    moved_data::check_not_left(machine)?;
     if earlier.is_none() {
         disk.check_ca_is_lost()?;
     }

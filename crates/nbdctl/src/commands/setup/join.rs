@@ -21,7 +21,9 @@ use super::layout::{self, Layout};
 use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
 use super::services::Majority;
-use super::{address, change, files, first_start, services, settings, standing, summary, systemd};
+use super::{
+    address, change, files, first_start, moved_data, services, settings, standing, summary, systemd,
+};
 use crate::commands::up::{print_err, print_out};
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, UNAVAILABLE};
@@ -142,6 +144,13 @@ impl Joining {
             // Without a map, only this machine's own first start can have left a node's files.
             let is_checkable = known.is_some() || stored_map(&machine.data_dir).is_some();
             machine.check_data(is_checkable.then_some(&self.cluster_id))?;
+            let has_moved = |it: &&Machine| it.data_dir != machine.data_dir && is_configured;
+            match known.filter(has_moved).zip(self.earlier.as_ref()) {
+                Some((present, progress)) if machine.identity().is_some() => {
+                    moved_data::check(layout, present, &machine, progress)?;
+                }
+                _ => moved_data::check_not_left(&machine)?,
+            }
         }
         machine.check_ports(known)?;
 

@@ -1,7 +1,7 @@
 //! The name, addresses and data directory of a machine: their flags, defaults and checks.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use nbd_api::enrolment::NewMachine;
@@ -17,7 +17,7 @@ use super::address::{self, with_port};
 use super::files::Account;
 use super::layout::{self, Layout};
 use super::progress::Progress;
-use super::{moved_data, settings};
+use super::settings;
 use crate::commands::up::{check_ports, print_err};
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
@@ -173,10 +173,7 @@ impl MachineFlags {
             let data_dir = layout::plain_path(data_dir)?;
             // A script may repeat the flags of the first day, long after the data has moved.
             let is_first = progress.is_some_and(|it| it.first_data_dir.as_ref() == Some(&data_dir));
-            if is_first
-                && data_dir != machine.data_dir
-                && !moved_data::has_data(&machine, &data_dir)
-            {
+            if is_first && identity_in(&data_dir).is_none() && machine.identity().is_some() {
                 let (old, new) = (data_dir.display(), machine.data_dir.display());
                 print_err(&format!("warning: ignoring {old}, because the data has moved to {new}"));
             } else {
@@ -289,9 +286,7 @@ impl Machine {
 
     /// `None` unless the data directory is that of a node.
     pub(super) fn identity(&self) -> Option<Identity> {
-        // Opening would create a missing directory.
-        let disk = self.data_dir.is_dir().then(|| FileDisk::open(&self.data_dir))?;
-        Identity::peek(&disk.ok()?).ok()?
+        identity_in(&self.data_dir)
     }
 
     fn check_input(&self, layout: &Layout) -> Result<(), Failure> {
@@ -418,6 +413,12 @@ impl Machine {
         }
         Ok(())
     }
+}
+
+fn identity_in(dir: &Path) -> Option<Identity> {
+    // Opening would create a missing directory.
+    let disk = dir.is_dir().then(|| FileDisk::open(dir))?;
+    Identity::peek(&disk.ok()?).ok()?
 }
 
 fn parse_peer(text: &str) -> Result<String, String> {

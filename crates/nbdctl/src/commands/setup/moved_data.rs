@@ -12,6 +12,7 @@ use super::layout::Layout;
 use super::machine::Machine;
 use super::progress::Progress;
 use super::{files, systemd};
+use crate::commands::up::print_err;
 use crate::failure::{CONFLICT, Failure};
 
 /// Marks a directory that the node has left. It counts even while the newer one is not mounted.
@@ -20,11 +21,14 @@ const LEFT_FILE: &str = "moved-away";
 /// It can hold terabytes, and each change of it also changes the log or the metadata.
 const DATA_FILE: &str = "data";
 
-/// Whether the node could start from `dir`, as far as that directory alone can tell.
-pub(super) fn has_data(machine: &Machine, dir: &Path) -> bool {
-    let mut there = machine.clone();
-    dir.clone_into(&mut there.data_dir);
-    there.identity().is_some() && !dir.join(LEFT_FILE).exists()
+/// Fails if the node has left the data directory of `machine` for another one.
+pub(super) fn check_not_left(machine: &Machine) -> Result<(), Failure> {
+    let mark = machine.data_dir.join(LEFT_FILE);
+    let Some(text) = files::read(&mark)? else { return Ok(()) };
+    let problem = format!("{} is an old copy. {}", machine.data_dir.display(), text.trim());
+    Err(Failure::new(CONFLICT, problem)
+        .hint("mount that disk, and name its directory with --data-dir")
+        .hint(format!("if it is lost, and no other copy is newer, delete {}", mark.display())))
 }
 
 /// Fails unless the directory of `wanted` can take the place of the `present` one.
@@ -43,11 +47,14 @@ pub(super) fn check(
         return refuse(format!("{new} has no data of node {name}"), hint);
     }
     if present.identity().is_none() {
-        if has_data(wanted, &wanted.data_dir) {
+        check_not_left(wanted)?;
+        if progress.first_data_dir.as_ref() != Some(&wanted.data_dir) {
             return Ok(());
         }
-        let hint = format!("mount the disk of {old}, which has the newer data");
-        return refuse(format!("{new} is an old copy, which the node has left"), hint);
+        // A move by the node's variable leaves no mark.
+        let file = layout.env_file(name).display().to_string();
+        let hint = format!("mount it; if you have moved the data back, set NBD_DATA_DIR in {file}");
+        return refuse(format!("{new} may be an old copy, and the disk of {old} is missing"), hint);
     }
     let [_, _, unit] = systemd::units(present);
     if layout.uses_systemd() && systemd::is_active(&unit)? {
@@ -66,7 +73,10 @@ pub(super) fn check(
 pub(super) fn mark_left(former: &Machine, machine: &Machine) -> anyhow::Result<()> {
     if former.identity().is_some() {
         let text = format!("The node has moved to {}.\n", machine.data_dir.display());
-        files::write(&former.data_dir.join(LEFT_FILE), &text, 0o644)?;
+        // A full or failing disk is a common reason for the move.
+        if let Err(error) = files::write(&former.data_dir.join(LEFT_FILE), &text, 0o644) {
+            print_err(&format!("warning: {error:#}; empty that old copy, or remove its disk"));
+        }
     }
     // A copy of a marked directory has the mark, and so has the same directory under another path.
     files::remove(&machine.data_dir.join(LEFT_FILE))

@@ -71,12 +71,25 @@ fn a_machine_takes_only_the_newest_copy_of_its_data() {
     a.start_with(&["init", "prod", &to_new]);
     a.stop();
     // The first command of a script finds the old copy, while the new disk is not mounted.
+    let to_old = flag("data-dir", &old);
     fs::rename(&new, &empty).unwrap();
-    a.spawn(a.command(&["init", "prod", &flag("data-dir", &old)]));
-    wait_until("the node", || a.errors().contains("waiting for the data disk"));
+    refuses(&mut a.command(&["init", "prod", &to_old]), 3, "is an old copy");
+    let reinstalled = Machine::new(&root.path().join("reinstalled"), "a");
+    refuses(&mut reinstalled.command(&["init", "prod", "--new-ca", &to_old]), 3, "is an old copy");
+    fs::remove_file(old.join("moved-away")).unwrap();
+    refuses(&mut a.command(&["init", "prod", &to_old]), 3, "may be an old copy");
     fs::rename(&empty, &new).unwrap();
-    a.wait_until_serving();
+    fs::remove_dir_all(&old).unwrap();
+    a.start_with(&["init", "prod", &to_old]);
     assert!(a.errors().contains("the data has moved"));
+    a.stop();
+
+    // The disk that the node leaves takes no mark.
+    exits(Command::new("cp").arg("-r").arg(&new).arg(&old), 0);
+    fs::create_dir(new.join("moved-away")).unwrap();
+    a.start();
+    assert!(a.errors().contains("empty that old copy"));
+    fs::remove_dir_all(&new).unwrap();
     sample.check(&a);
 }
 
