@@ -124,6 +124,12 @@ pub struct HealthWarning {
     pub message: String,
     /// What to do.
     pub advice: String,
+    /// Up to 10 of the volumes that have the problem. The one that has got it last is first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
+    /// Number of volumes that have the problem. Absent if it is not about volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_count: Option<u64>,
 }
 
 /// The health of one shard.

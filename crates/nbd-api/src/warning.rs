@@ -76,7 +76,14 @@ impl HealthWarning {
     #[must_use]
     pub fn new(kind: WarningKind, message: impl Into<String>, advice: impl Into<String>) -> Self {
         let kind = kind.into_str().to_owned();
-        Self { kind, node: None, peer: None, message: message.into(), advice: advice.into() }
+        let (message, advice, volumes) = (message.into(), advice.into(), Vec::new());
+        Self { kind, node: None, peer: None, message, advice, volumes, volume_count: None }
+    }
+
+    /// Says that `count` volumes have the problem, and names some of them.
+    #[must_use]
+    pub fn of_volumes(self, volumes: Vec<String>, count: u64) -> Self {
+        Self { volumes, volume_count: Some(count), ..self }
     }
 
     /// Sets the field `peer`.

@@ -51,7 +51,7 @@ pub struct Problem {
 pub(crate) fn problems(health: &ClusterHealth) -> BTreeMap<ProblemId, Problem> {
     let mut all = BTreeMap::<ProblemId, Problem>::new();
     for warning in health.problems() {
-        let HealthWarning { kind, node, peer, message, advice } = warning;
+        let HealthWarning { kind, node, peer, message, advice, .. } = warning;
         let id = ProblemId { kind, node, peer };
         let line = |text: &str| clipped(text, TEXT_BYTES_MAX);
         if let Some(known) = all.get_mut(&id) {

@@ -103,6 +103,8 @@ fn slow_disk() -> HealthWarning {
         peer: None,
         message: "the disk of nbd-1-2 needs 900 ms for a write".to_owned(),
         advice: "check the disk and its other users with `dmesg` and `iostat -x`".to_owned(),
+        volumes: Vec::new(),
+        volume_count: None,
     }
 }
 
