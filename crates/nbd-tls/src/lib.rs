@@ -21,6 +21,7 @@
 //! - `handshake`, `verify`: the settings of each [`Port`] and [`Protocol`], and the checks of a
 //!   peer.
 //! - `pinned`: clients that know only the hash of the CA.
+//! - `outside`: [`OutsideTrust`], for the servers of other products.
 //! - `refusal`: why a handshake failed.
 //! - `renewed`: checks a renewed certificate before it is stored.
 //! - `stream`, `records`: [`Stream`], and its encryption.
@@ -36,6 +37,7 @@ mod identity;
 mod limits;
 mod loaded;
 pub mod names;
+mod outside;
 pub mod pem;
 mod pinned;
 mod policy;
@@ -55,6 +57,7 @@ pub use handshake::{FIRST_BYTE, Port, Protocol};
 pub use identity::{
     Certificate, Identity, Role, any_node_dns_name, node_dns_name, service_dns_name,
 };
+pub use outside::OutsideTrust;
 pub use policy::{Mode, Policy};
 pub use refusal::{Reason, Refusal};
 pub use stream::Stream;

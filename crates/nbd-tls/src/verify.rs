@@ -67,7 +67,7 @@ pub fn install_default_provider() {
     let _ = CryptoProvider::clone(provider()).install_default();
 }
 
-fn algorithms() -> &'static WebPkiSupportedAlgorithms {
+pub(crate) fn algorithms() -> &'static WebPkiSupportedAlgorithms {
     &provider().signature_verification_algorithms
 }
 
