@@ -34,6 +34,7 @@ pub enum WarningKind {
     JobMatchesNothing,
     JobOverdue,
     LinkDown,
+    MachineRemoved,
     MirrorOverdue,
     NoBalancer,
     NodeDown,
@@ -94,6 +95,13 @@ impl HealthWarning {
 }
 
 impl ClusterHealth {
+    /// The warning of a control API that no longer belongs to the cluster. The rest of its health
+    /// says nothing about the cluster.
+    #[must_use]
+    pub fn removal(&self) -> Option<&HealthWarning> {
+        self.warnings.iter().find(|it| it.kind.parse() == Ok(WarningKind::MachineRemoved))
+    }
+
     /// All that is wrong: the shards that are not healthy, their lost nodes, and the warnings.
     ///
     /// Each lost node is a problem of its own, so that a second one is news.

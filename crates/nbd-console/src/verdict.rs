@@ -39,6 +39,7 @@ impl Verdict {
             (HealthStatus::Ok, None) => "all is well".to_owned(),
             (HealthStatus::Ok, Some(warning)) => format!("all shards are healthy, but {warning}"),
             (HealthStatus::Degraded, _) => degraded(page, &worst, &lacking),
+            (HealthStatus::Down, Some(warning)) if health.removal().is_some() => warning.clone(),
             (HealthStatus::Down, _) if cluster.nodes_up == 0 => {
                 "no node answers, so all volumes may be waiting".to_owned()
             }
@@ -47,6 +48,7 @@ impl Verdict {
         let floor = if warning.is_some() { HealthStatus::Degraded } else { HealthStatus::Ok };
         let plan = plan.as_ref().filter(|_| health.status == HealthStatus::Degraded);
         let outage = worst.first().and_then(|shard| shard.problem_kind());
+        let outage = outage.filter(|_| health.removal().is_none());
         Self {
             class: health.status.max(floor).status().class,
             sentence: sentence.sentence(),

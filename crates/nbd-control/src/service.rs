@@ -9,6 +9,7 @@
 //! - [`access`]: the certificates, tokens and invitations in the cluster map.
 //! - [`records`]: the repositories, jobs, restores and receivers in the map.
 //! - [`peers`]: the other control APIs, and who does which work.
+//! - [`removal`]: whether the cluster has removed this machine.
 //! - [`events`]: records changes.
 //! - [`idempotency`]: keys for retries.
 //! - [`sealing`]: encrypts the secrets in the cluster map.
@@ -25,6 +26,7 @@ pub(crate) mod problem;
 pub(crate) mod projects;
 pub(crate) mod records;
 pub(crate) mod redirects;
+pub(crate) mod removal;
 pub(crate) mod scope;
 pub(crate) mod sealing;
 pub(crate) mod snapshot_groups;

@@ -31,6 +31,7 @@ use nbd_rpc::{Channels, IdSearch, KnownCluster, Security, ShardCountCheck, v1};
 use nbd_service::{ClusterConfig, LiveCluster};
 use parking_lot::Mutex;
 
+pub(crate) use self::error::Denial;
 pub use self::error::{CallError, Conflict};
 pub use self::fan_out::fan_out;
 pub use self::splits::{AllShards, NewShard, Route};

@@ -7,6 +7,7 @@ mod give_up;
 mod health;
 mod majority;
 pub mod placement;
+mod removal;
 mod repair;
 mod restart;
 mod splits;
@@ -31,7 +32,7 @@ use nbd_rpc::v1::status_reply::Role;
 pub use self::warnings::access::AccessView;
 use self::warnings::clocks::{ClockOffset, RoundTrip};
 use self::warnings::configuration::OwnConfiguration;
-use crate::cluster::{CallError, Cluster, NewShard, fan_out};
+use crate::cluster::{CallError, Cluster, Denial, NewShard, fan_out};
 
 /// A snapshot of the status of shards and nodes.
 #[derive(Debug, Default)]
@@ -56,6 +57,8 @@ pub struct Overview {
     pub of_records: Vec<nbd_api::HealthWarning>,
     pub(crate) own_configuration: OwnConfiguration,
     pub own_tls: Option<v1::TlsStatus>,
+    /// The cluster that has removed the machine of this control API.
+    pub removed_from: Option<String>,
     pub token_file_error: Option<String>,
     pub lacks_token_file: bool,
     pub has_project_tokens: bool,
@@ -71,7 +74,7 @@ pub struct NodeView {
     /// `None` if the node does not report its time.
     pub(crate) clock: Option<ClockOffset>,
     /// The node runs, but it and this control API do not accept each other's certificates.
-    pub(crate) is_denied: bool,
+    pub(crate) denial: Option<Denial>,
 }
 
 impl Overview {
@@ -130,7 +133,7 @@ impl Overview {
             let cluster = cluster.clone();
             async move {
                 let round_trip = RoundTrip::begin();
-                let (answer, is_denied) = cluster.node_or_denial(&name, &grpc, with_space).await;
+                let (answer, denial) = cluster.node_or_denial(&name, &grpc, with_space).await;
                 let answer = answer.and_then(|reply| {
                     if reply.node == name {
                         Ok(reply)
@@ -140,7 +143,7 @@ impl Overview {
                 });
                 let facts = answer.as_ref().ok().and_then(|reply| reply.facts.as_ref());
                 let clock = facts.map(|facts| round_trip.end(facts.now_ms));
-                (name, NodeView { grpc, answer, clock, is_denied })
+                (name, NodeView { grpc, answer, clock, denial })
             }
         });
         self.nodes = replies.await.into_iter().collect();
@@ -276,6 +279,9 @@ impl Overview {
 
     /// The health of each queried shard.
     pub fn health(&self) -> ClusterHealth {
+        if let Some(cluster) = &self.removed_from {
+            return self.health_after_removal(cluster);
+        }
         let down_nodes = |shard| self.down_nodes(shard).into_iter().map(str::to_owned).collect();
         let shards = self.shards.iter().map(|(shard, reply)| match reply {
             Err(_) if self.is_starting(*shard) => ShardHealth::new(shard.0, HealthStatus::Ok, None),

@@ -144,19 +144,25 @@ pub(crate) struct TlsFailed {
     pub(crate) text: String,
     /// The node did not just stay silent or close the connection.
     pub(crate) is_refusal: bool,
+    /// The node says that the caller's certificate is revoked.
+    pub(crate) is_revoked: bool,
 }
 
 /// Whether the node runs, but the call failed because of a certificate or the lack of one.
 #[must_use]
 pub fn is_denied(status: &Status) -> bool {
+    status.code() == Code::PermissionDenied || tls_failure(status).is_some_and(|it| it.is_refusal)
+}
+
+/// Whether the node has refused the caller's certificate as revoked.
+#[must_use]
+pub fn is_revoked(status: &Status) -> bool {
+    tls_failure(status).is_some_and(|it| it.is_revoked)
+}
+
+fn tls_failure(status: &Status) -> Option<&TlsFailed> {
     let mut causes = std::iter::successors(status.source(), |&error| error.source());
-    status.code() == Code::PermissionDenied
-        || causes.any(|error| {
-            let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-            inner
-                .and_then(|inner| inner.downcast_ref::<TlsFailed>())
-                .is_some_and(|it| it.is_refusal)
-        })
+    causes.find_map(|error| error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())
 }
 
 /// Whether the call was never sent because connecting failed.

@@ -58,7 +58,9 @@ pub use access::Credentials;
 pub use channels::Channels;
 pub use conflict::{conflict, conflict_kind, conflict_of, conflicting};
 pub use connect::{InvalidAddress, channel, incoming, serve, server, with_timeout};
-pub use error::{CallRefusal, is_denied, is_refusal, never_sent, reason, strip_os_error_codes};
+pub use error::{
+    CallRefusal, is_denied, is_refusal, is_revoked, never_sent, reason, strip_os_error_codes,
+};
 pub use forward::{asks_to_forward, forward_if};
 pub use id_search::IdSearch;
 pub use inline::run_inline;

@@ -38,6 +38,8 @@ pub(crate) async fn survey(api: &Background, time: Duration) -> Overview {
     .concat();
     overview.lacks_token_file = !api.uses_tokens();
     overview.access = access;
+    api.removal.learn_from(&overview).await;
+    overview.removed_from = api.removal.is_known().then(|| api.cluster.config().name().to_string());
     overview
 }
 

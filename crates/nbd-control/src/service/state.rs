@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::access::AccessState;
 use super::peers::Peers;
 use super::records::Records;
+use super::removal::Removal;
 use super::sealing::Sealer;
 use crate::config::{Config, HostName};
 use crate::limits::{LIST_DEADLINE, STREAMS_MAX};
@@ -38,6 +39,7 @@ pub(crate) struct Api {
 
     pub(crate) records: Records,
     pub(crate) peers: Peers,
+    pub(crate) removal: Removal,
     /// One permit for each allowed event stream.
     pub(crate) streams: Arc<Semaphore>,
     /// Host names that clients may use when authentication is disabled.
@@ -79,6 +81,7 @@ impl Api {
             access: AccessState::default(),
             records,
             peers,
+            removal: Removal::load(config.tls.clone(), config.state_dir.as_deref()),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             allowed_hosts: config.allowed_hosts.clone(),
             jaeger_ui: config.jaeger_ui.clone(),

@@ -15,7 +15,7 @@ use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
-use super::error::require_upgrade;
+use super::error::{Denial, require_upgrade};
 use super::retry::RetryPolicy;
 use super::{CallError, Cluster, Route};
 use crate::limits::{DIAGNOSTICS_DEADLINE, NODE_DEADLINE};
@@ -310,23 +310,23 @@ impl Cluster {
         self.node_or_denial(name, grpc, with_space).await.0
     }
 
-    /// Like [`Self::node`]. Also returns whether the call has failed because of a certificate.
+    /// Like [`Self::node`]. Also returns how the call has failed because of a certificate.
     pub(crate) async fn node_or_denial(
         &self,
         name: &str,
         grpc: &str,
         with_space: bool,
-    ) -> (Result<v1::GetNodeReply, String>, bool) {
+    ) -> (Result<v1::GetNodeReply, String>, Option<Denial>) {
         let request = v1::GetNodeRequest { cluster: self.config().name().to_string(), with_space };
-        let mut is_denied = false;
+        let mut denial = None;
         let call = async {
             let channel = self.channel_to(name, grpc)?;
             let reply = control(channel).get_node(with_timeout(NODE_DEADLINE, request)).await;
-            is_denied = reply.as_ref().is_err_and(nbd_rpc::is_denied);
+            denial = reply.as_ref().err().and_then(Denial::of);
             reply.map(tonic::Response::into_inner).map_err(|status| reason(&status))
         };
         let late = |_| Err(format!("no answer within {} s", NODE_DEADLINE.as_secs()));
         let reply = tokio::time::timeout(NODE_DEADLINE, call).await.unwrap_or_else(late);
-        (reply.and_then(|reply| self.check_id(grpc, &reply).map(|()| reply)), is_denied)
+        (reply.and_then(|reply| self.check_id(grpc, &reply).map(|()| reply)), denial)
     }
 }

@@ -73,6 +73,21 @@ impl CallError {
     }
 }
 
+/// Why a running node and this process do not accept each other's certificates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Denial {
+    /// The node says that the certificate of this process is revoked.
+    Revoked,
+    Other,
+}
+
+impl Denial {
+    pub(super) fn of(status: &Status) -> Option<Self> {
+        let denial = if nbd_rpc::is_revoked(status) { Self::Revoked } else { Self::Other };
+        nbd_rpc::is_denied(status).then_some(denial)
+    }
+}
+
 /// Makes the answer of an earlier release to an unknown call final. Retries would only end in a
 /// timeout that hides the cause.
 pub(super) fn require_upgrade(status: Status) -> Status {

@@ -24,7 +24,7 @@ fn overview(shards: Vec<v1::GetShardReply>) -> Overview {
         grpc: "x:1".to_owned(),
         answer: Err("down".to_owned()),
         clock: None,
-        is_denied: false,
+        denial: None,
     };
     let nodes = nodes.map(|node| (node, down.clone())).collect();
     let shards = (0..).map(ShardId).zip(shards.into_iter().map(Ok)).collect();

@@ -115,7 +115,7 @@ impl Overview {
     }
 
     fn is_denied(&self, node: &str) -> bool {
-        self.nodes.get(node).is_some_and(|node| node.is_denied)
+        self.nodes.get(node).is_some_and(|node| node.denial.is_some())
     }
 
     /// Whether nodes answer, and nothing shows that their cluster has ever run.

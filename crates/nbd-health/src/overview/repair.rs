@@ -124,7 +124,7 @@ mod tests {
             let reply = v1::GetNodeReply { writable_bytes: 1 << 40, ..<_>::default() };
             let answer =
                 Some(reply).filter(|_| id > 0 && zone.is_lowercase()).ok_or_else(String::new);
-            let view = NodeView { grpc: grpc.clone(), answer, clock: None, is_denied: false };
+            let view = NodeView { grpc: grpc.clone(), answer, clock: None, denial: None };
             overview.nodes.insert(node.clone(), view);
             let entry = MapNode {
                 directory: 1,

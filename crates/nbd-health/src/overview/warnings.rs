@@ -93,10 +93,7 @@ mod tests {
             let (disk_bytes, writable_bytes) = (100 << 30, 50 << 30);
             let reply = v1::GetNodeReply { facts, disk_bytes, writable_bytes, ..<_>::default() };
             let grpc = format!("10.0.0.{number}:7400");
-            (
-                format!("n{number}"),
-                NodeView { grpc, answer: Ok(reply), clock: None, is_denied: false },
-            )
+            (format!("n{number}"), NodeView { grpc, answer: Ok(reply), clock: None, denial: None })
         };
         Overview { nodes: (1..).zip(facts).map(node).collect(), ..Overview::default() }
     }

@@ -149,8 +149,8 @@ impl Shared {
             warn!(address, why, "TLS to a node failed: {next}");
         }
         if forbidden {
-            let PlainReason { text, is_refusal, .. } = reason;
-            return Err(io::Error::other(TlsFailed { text, is_refusal }));
+            let PlainReason { text, is_refusal, is_revoked, .. } = reason;
+            return Err(io::Error::other(TlsFailed { text, is_refusal, is_revoked }));
         }
         Ok(reason)
     }
@@ -164,7 +164,9 @@ impl From<Refusal> for PlainReason {
             let is_refusal = refusal.reason == Reason::NotTls;
             return Self { is_refusal, ..Self::new(Reason::NotTls.label(), text) };
         }
-        Self::new(refusal.reason.label(), &strip_os_error_codes(&refusal.to_string()))
+        let is_revoked = refusal.by_peer && refusal.reason == Reason::Revoked;
+        let text = strip_os_error_codes(&refusal.to_string());
+        Self { is_revoked, ..Self::new(refusal.reason.label(), &text) }
     }
 }
 

@@ -43,6 +43,8 @@ pub(super) struct PlainReason {
     pub(super) text: String,
     /// The node runs, so the failure needs an operator.
     pub(super) is_refusal: bool,
+    /// The node says that this side's certificate is revoked.
+    pub(super) is_revoked: bool,
 }
 
 /// The list. Its lock is a leaf lock.
@@ -225,7 +227,7 @@ impl Signal {
 
 impl PlainReason {
     pub(super) fn new(label: &'static str, text: &str) -> Self {
-        Self { label, text: bounded(text), is_refusal: true }
+        Self { label, text: bounded(text), is_refusal: true, is_revoked: false }
     }
 }
 

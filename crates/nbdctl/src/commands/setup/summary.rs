@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use nbd_api::MemberRole;
 use nbd_api::enrolment::{CreateInvitation, InvitationKind};
+use nbd_api::{HealthStatus, MemberRole};
 use nbd_log::io::FileDisk;
 use nbd_model::ClusterMap;
 
@@ -14,6 +14,7 @@ use super::first_start::REPLICAS;
 use super::layout::Layout;
 use super::machine::Machine;
 use super::progress::{Progress, Stage};
+use super::standing;
 use crate::api::{ApiFlags, Client, Settings, requests};
 use crate::data_dir::stored_map;
 use crate::failure::Failure;
@@ -66,7 +67,13 @@ pub(super) fn of_machine(
     if is_new && nodes() >= Some(usize::from(REPLICAS)) {
         wait_for_copies(&client);
     }
-    let survives = match client.ask(&requests::health()).ok().and_then(|health| health.survives) {
+    let health = client.ask(&requests::health()).ok();
+    let is_served = health.as_ref().is_some_and(|health| health.status != HealthStatus::Down);
+    let is_removed = health.as_ref().is_some_and(|health| health.removal().is_some());
+    if is_removed || (!is_served && standing::is_revoked(layout, name, &[])) {
+        return Ok(after_removal(machine, progress));
+    }
+    let survives = match health.and_then(|health| health.survives) {
         Some(text) => human::one_line(&text),
         None => format!("To see what the cluster survives, run `{nbdctl} health`."),
     };
@@ -75,6 +82,9 @@ pub(super) fn of_machine(
 }
 
 pub(super) fn without_majority(layout: &Layout, machine: &Machine, progress: &Progress) -> String {
+    if standing::is_revoked(layout, &machine.name, &[]) {
+        return after_removal(machine, progress);
+    }
     let (Machine { name, host, .. }, nbdctl) = (machine, nbdctl(layout));
     let [_, grpc, _] = machine.node_addresses();
     format!(
@@ -84,6 +94,14 @@ pub(super) fn without_majority(layout: &Layout, machine: &Machine, progress: &Pr
          Then check `{nbdctl} health`.\n{}",
         progress.cluster,
         if progress.has_new_ca && progress.stage < Stage::Finished { NEW_CA } else { "" }
+    )
+}
+
+fn after_removal(machine: &Machine, progress: &Progress) -> String {
+    format!(
+        "This machine was removed from cluster {}.\nNext: nbdctl leave\nTo bring it back, join \
+         with the token of `nbdctl invite machine {} --replace`.\n",
+        progress.cluster, machine.name
     )
 }
 
