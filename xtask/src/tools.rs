@@ -9,6 +9,7 @@ use crate::process;
 use crate::test::{self, Tier};
 
 mod conda;
+mod exim;
 pub(crate) mod llvm;
 pub(crate) mod nextest;
 mod python;
@@ -101,6 +102,7 @@ pub(crate) fn ensure(root: &Path, target: &Path, tiers: &[Tier], may_install: bo
     ensure_programs(&[&TOOLS[..], &LONG, &MACHINES].concat(), may_install);
     python::ensure(target, &python::TOOLS, may_install);
     conda::ensure(target, may_install);
+    exim::ensure(target, may_install);
     let mut prepare = Command::new(root.join("testing/kernel-nbd/kernel-nbd"));
     if may_install && let Err(error) = process::output(prepare.arg("prepare")) {
         println!("could not prepare the kernel guest: {error:#}");

@@ -48,6 +48,9 @@ pub struct AddReceiver {
     /// The receiver gets a request at this interval, and no problems.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub heartbeat_seconds: Option<u64>,
+    /// In PEM: CAs to trust besides the system's, or the server's own certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_certificates: Option<String>,
 }
 
 /// A receiver, without its secrets.

@@ -1,23 +1,30 @@
-//! Checks the settings of a receiver, and sends to it. No error quotes its URL or its answer.
+//! Checks the settings of a receiver, and sends to it. No error quotes its URL.
 
 mod mail;
+mod smtp;
 pub(crate) mod webhook;
 
 use std::error::Error;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_api::receiver::{AddReceiver, ReceiverFormat};
 use nbd_api::text::clipped;
+use nbd_tls::{Certificate, OutsideTrust};
+use percent_encoding::percent_decode_str;
 use reqwest::Url;
 
 use self::mail::Mail;
 use crate::message::Message;
+use crate::send_error::{CAUSE_BYTES_MAX, SendError};
 
-pub(crate) const ERROR_BYTES_MAX: usize = 250;
+const ANSWER_BYTES_MAX: usize = 200;
 
-/// The time for a whole delivery.
-const TIMEOUT: Duration = Duration::from_secs(15);
+/// A shorter part of a URL is no secret, and would match ordinary words.
+const SECRET_BYTES_MIN: usize = 4;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the web proxy for a URL, or the mistake in the proxy's settings.
 pub type FindProxy = fn(&Url) -> Result<Option<Url>, String>;
@@ -34,26 +41,14 @@ fn invalid(field: &'static str, detail: impl Into<String>) -> InvalidReceiver {
     InvalidReceiver { field, detail: detail.into() }
 }
 
-/// Why a message has not reached everybody.
-#[derive(Debug)]
-pub struct SendError {
-    /// For people.
-    pub cause: String,
-    /// Some recipients of a mail have got it.
-    pub is_partial: bool,
-}
-
-impl From<String> for SendError {
-    fn from(cause: String) -> Self {
-        Self { cause, is_partial: false }
-    }
-}
-
 /// Where messages go. It has secrets, and therefore no `Debug`.
 pub struct Destination {
     url: Url,
     format: ReceiverFormat,
     mail: Option<Mail>,
+    /// Trusted besides the system's CAs.
+    certificates: Vec<Certificate>,
+    is_heartbeat: bool,
 }
 
 impl Destination {
@@ -76,7 +71,10 @@ impl Destination {
             return Err(invalid("url", "needs a topic, as in https://ntfy.sh/TOPIC"));
         }
         let mail = is_mail.then(|| Mail::new(&url, settings)).transpose()?;
-        Ok(Self { url, format, mail })
+        let certificates = settings.ca_certificates.as_deref().map(|text| certificates(&url, text));
+        let certificates = certificates.transpose()?.unwrap_or_default();
+        let is_heartbeat = settings.heartbeat_seconds.is_some();
+        Ok(Self { url, format, mail, certificates, is_heartbeat })
     }
 
     #[must_use]
@@ -90,27 +88,68 @@ impl Destination {
         server(&self.url)
     }
 
-    /// Makes one attempt.
+    /// Makes one attempt, which can take minutes. `sender` names this machine.
     pub async fn send(
         &self,
         cluster: &str,
+        sender: &str,
         message: &Message,
         find_proxy: FindProxy,
     ) -> Result<(), SendError> {
         nbd_tls::install_default_provider();
-        let attempt = async {
-            if let Some(mail) = &self.mail {
-                return mail.send(&self.url, cluster, message).await;
+        let result = match &self.mail {
+            Some(mail) => Box::pin(mail.send(self, cluster, message)).await,
+            None => {
+                let content = webhook::content(self.format, cluster, sender, message);
+                Box::pin(webhook::send(self, content, message.kind, find_proxy)).await
             }
-            let content = webhook::content(self.format, cluster, message);
-            webhook::post(&self.url, content, find_proxy).await.map_err(SendError::from)
         };
-        let result = tokio::time::timeout(TIMEOUT, Box::pin(attempt)).await.unwrap_or_else(|_| {
-            Err(format!("the server has not answered within {} s", TIMEOUT.as_secs()).into())
-        });
-        // An error of TLS can quote all names of a certificate.
-        result.map_err(|error| SendError { cause: clipped(&error.cause, ERROR_BYTES_MAX), ..error })
+        result.map_err(|error| SendError {
+            // An error of TLS can quote all names of a certificate.
+            cause: clipped(&error.cause, CAUSE_BYTES_MAX),
+            answer: error.answer.as_deref().and_then(|answer| self.clean(answer)),
+            ..error
+        })
     }
+
+    /// The first line of a server's answer. Many servers repeat the request, which has secrets.
+    fn clean(&self, answer: &str) -> Option<String> {
+        let (answer, url) = (answer.trim(), &self.url);
+        // The first line of indented JSON says nothing.
+        let line = if answer.starts_with('{') { answer } else { answer.lines().next()? };
+        let mut line = Vec::from_iter(line.split_whitespace()).join(" ");
+        let secrets = [Some(url.path().trim_start_matches('/')), url.query(), url.password()];
+        for secret in secrets.into_iter().flatten().filter(|it| it.len() >= SECRET_BYTES_MIN) {
+            line = line.replace(secret, "***").replace(&decode(secret), "***");
+        }
+        Some(clipped(&line, ANSWER_BYTES_MAX))
+    }
+
+    async fn trust(&self) -> Result<Arc<OutsideTrust>, String> {
+        let given = self.certificates.clone();
+        let loaded = tokio::task::spawn_blocking(|| OutsideTrust::load(given)).await;
+        loaded.map_err(|error| error.to_string())
+    }
+}
+
+fn certificates(url: &Url, text: &str) -> Result<Vec<Certificate>, InvalidReceiver> {
+    if url.scheme() == "http" {
+        return Err(invalid("ca_certificates", "http:// checks no certificate: use https://"));
+    }
+    OutsideTrust::parse(text)
+        .ok_or_else(|| invalid("ca_certificates", "must be certificates in PEM"))
+}
+
+/// The remedy comes first, because the end of a long cause is cut off.
+fn untrusted(why: &str) -> String {
+    format!(
+        "the server's certificate is not trusted: add the receiver anew, with this certificate or \
+         its CA in --ca-file ({why})"
+    )
+}
+
+fn decode(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 fn parse_url(text: &str) -> Result<Url, InvalidReceiver> {
@@ -151,12 +190,4 @@ fn root_cause(mut error: &dyn Error) -> String {
         error = source;
     }
     error.to_string()
-}
-
-/// Runs `build` on another thread, because it reads the system's CAs from the disk.
-async fn set_up_tls<T: Send + 'static, E: Error + Send + 'static>(
-    build: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, String> {
-    let built = tokio::task::spawn_blocking(build).await.map_err(|error| error.to_string())?;
-    built.map_err(|error| format!("cannot set up TLS: {}", root_cause(&error)))
 }

@@ -2,20 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use nbd_api::WarningKind;
 use nbd_api::receiver::Delivery;
-use nbd_api::text::clipped;
 use serde::{Deserialize, Serialize};
 
-use crate::destination::ERROR_BYTES_MAX;
 use crate::message::{Item, Kind, Message, State};
 use crate::problem::{Problem, ProblemId};
+use crate::send_error::SendError;
+use crate::told::{Deferred, Told};
 use crate::tracker::Changes;
 
 /// Further warnings wait for room. The status of shards always has room.
 const ENTRIES_MAX: usize = 30;
-const REMINDER_INTERVAL: SignedDuration = SignedDuration::from_hours(24);
 
 /// What the control APIs share, so that each can continue the work of another.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,15 +34,6 @@ struct Entry {
     revision: u64,
     first_reported: Timestamp,
     has_ended: bool,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-struct Told {
-    revision: u64,
-    /// When the receiver has last accepted a message about problems.
-    time: Option<Timestamp>,
-    delivery: Option<Delivery>,
 }
 
 impl Journal {
@@ -68,8 +58,14 @@ impl Journal {
             }
         }
         for problem in &changes.begun {
-            if !self.open().any(|open| open.id == problem.id && open.count == problem.count) {
-                self.begin(problem.clone(), now);
+            let mut open = self.entries.iter_mut().filter(|entry| !entry.has_ended);
+            match open.find(|entry| entry.problem.id == problem.id) {
+                Some(entry) if entry.problem.has_extent_of(problem) => {}
+                // Nobody needs a message, but a later rise must be news.
+                Some(entry) if !problem.is_news_after(&entry.problem) => {
+                    entry.problem = problem.clone();
+                }
+                _ => self.begin(problem.clone(), now),
             }
         }
     }
@@ -114,9 +110,10 @@ impl Journal {
             let knows_the_rest = told.revision == before || base.revision == before;
             if own_told.revision == own.revision && knows_the_rest {
                 (told.revision, told.time) = (self.revision, told.time.max(own_told.time));
+                let known = |it: Deferred| it.revision.min(base.revision);
+                told.deferred = own_told.deferred.map(|it| Deferred { revision: known(it), ..it });
             }
-            let deliveries = told.delivery.iter().chain(&own_told.delivery);
-            told.delivery = deliveries.max_by_key(|it| it.time).cloned();
+            told.merge_delivery(own_told);
         }
     }
 
@@ -132,15 +129,39 @@ impl Journal {
     /// The message that is due for a receiver. `latest` has newer texts of the problems.
     #[must_use]
     pub fn message(&self, name: &str, latest: &[Problem], now: Timestamp) -> Option<Message> {
-        let told = self.receivers.get(name)?;
+        let told = self.receivers.get(name).filter(|_| self.may_send(name, now))?;
+        let for_all = self.message_after(told.revision, name, told, latest);
+        let is_due = |it: &Message| it.kind != Kind::Reminder || told.needs_reminder(now);
+        for_all.filter(is_due).or_else(|| self.retry(name, told, latest))
+    }
+
+    /// The message for the recipients of a mail that the server has asked to try again.
+    fn retry(&self, name: &str, told: &Told, latest: &[Problem]) -> Option<Message> {
+        let deferred = told.deferred.filter(|it| it.since.is_some())?;
+        let message = self.message_after(deferred.revision, name, told, latest)?;
+        Some(Message { only_to: Some(deferred.to), ..message })
+    }
+
+    /// The message for somebody who knows the revision `known`.
+    fn message_after(
+        &self,
+        known: u64,
+        name: &str,
+        told: &Told,
+        latest: &[Problem],
+    ) -> Option<Message> {
         let item = |entry: &Entry| {
-            let state = match (entry.has_ended, entry.revision > told.revision) {
+            let id = &entry.problem.id;
+            let is_own = id.is(WarningKind::ReceiverFailing) && id.peer.as_deref() == Some(name);
+            let state = match (entry.has_ended, entry.revision > known) {
                 (true, true) => State::Ended,
                 (true, false) => return None,
+                // A slow receiver would get a second message about each first one.
+                (false, _) if is_own && told.is_unconfirmed() => State::Continuing,
                 (false, false) if told.time.is_some() => State::Continuing,
                 (false, _) => State::New,
             };
-            let newer = latest.iter().find(|it| it.id == entry.problem.id && !entry.has_ended);
+            let newer = latest.iter().find(|it| it.id == *id && !entry.has_ended);
             let problem = newer.unwrap_or(&entry.problem).clone();
             Some(Item { problem, state, first_reported: entry.first_reported })
         };
@@ -151,28 +172,33 @@ impl Journal {
         let kind = match items.first()?.state {
             State::New => Kind::Problem,
             State::Ended => Kind::Resolved,
-            State::Continuing if now.duration_since(told.time?) < REMINDER_INTERVAL => return None,
             State::Continuing => Kind::Reminder,
         };
-        Some(Message { kind, items, revision: self.revision })
+        Some(Message { kind, items, revision: self.revision, only_to: None })
     }
 
-    /// Notes that a message has arrived, so that it is no longer due.
-    pub fn note_arrival(&mut self, name: &str, message: &Message, time: Timestamp) {
-        if let Some(told) = self.receivers.get_mut(name).filter(|_| !message.items.is_empty()) {
-            (told.revision, told.time) = (told.revision.max(message.revision), Some(time));
-        }
+    /// Whether the time that the receiver's server has asked to wait is over.
+    #[must_use]
+    pub fn may_send(&self, name: &str, now: Timestamp) -> bool {
+        self.receivers.get(name).is_none_or(|told| told.retry_after <= Some(now))
     }
 
-    /// Notes an attempt to send. A repeated failure or heartbeat changes nothing, which saves
-    /// writes.
-    pub fn note(&mut self, name: &str, message: &Message, delivery: &Delivery) {
-        let Some(told) = self.receivers.get_mut(name) else { return };
-        let is_accepted = delivery.error.is_none();
-        let is_alike = told.delivery.as_ref().is_some_and(|it| it.error.is_none() == is_accepted);
-        if !is_alike || (is_accepted && message.kind != Kind::Heartbeat) {
-            let error = delivery.error.as_ref().map(|error| clipped(error, ERROR_BYTES_MAX));
-            told.delivery = Some(Delivery { time: delivery.time, error });
+    /// Whether nobody is known to have got the last message to the receiver.
+    #[must_use]
+    pub fn is_failing(&self, name: &str) -> bool {
+        self.receivers.get(name).is_some_and(Told::is_failing)
+    }
+
+    /// Notes an attempt to send. A message that may have arrived is no longer due.
+    pub fn note(
+        &mut self,
+        name: &str,
+        message: &Message,
+        error: Option<&SendError>,
+        time: Timestamp,
+    ) {
+        if let Some(told) = self.receivers.get_mut(name) {
+            told.note(message, error, time);
         }
     }
 

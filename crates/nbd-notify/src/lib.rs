@@ -8,12 +8,15 @@ mod destination;
 mod journal;
 mod message;
 mod problem;
+mod send_error;
 #[cfg(test)]
 mod tests;
+mod told;
 mod tracker;
 
-pub use self::destination::{Destination, FindProxy, InvalidReceiver, SendError};
+pub use self::destination::{Destination, FindProxy, InvalidReceiver};
 pub use self::journal::Journal;
 pub use self::message::Message;
 pub use self::problem::{Problem, ProblemId};
+pub use self::send_error::SendError;
 pub use self::tracker::{Changes, Tracker};

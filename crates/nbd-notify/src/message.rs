@@ -5,6 +5,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::problem::Problem;
+use crate::send_error::Recipients;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -25,15 +26,28 @@ pub(crate) enum State {
     Continuing,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct Item {
-    #[serde(flatten)]
     pub(crate) problem: Problem,
     pub(crate) state: State,
     pub(crate) first_reported: Timestamp,
 }
 
 impl Item {
+    fn json(&self) -> Value {
+        let Problem { id, message, advice, count, .. } = &self.problem;
+        json!({
+            "kind": id.kind,
+            "node": id.node,
+            "peer": id.peer,
+            "message": message,
+            "advice": advice,
+            "count": count,
+            "state": self.state,
+            "first_reported": self.first_reported,
+        })
+    }
+
     fn text(&self) -> String {
         let Self { problem: Problem { message, advice, .. }, state, first_reported } = self;
         match state {
@@ -53,21 +67,28 @@ pub struct Message {
     pub(crate) items: Vec<Item>,
     /// The revision of the journal that it describes.
     pub(crate) revision: u64,
+    /// The other recipients of the mail have it already.
+    pub(crate) only_to: Option<Recipients>,
 }
 
 impl Message {
     #[must_use]
     pub const fn test() -> Self {
-        Self { kind: Kind::Test, items: Vec::new(), revision: 0 }
+        Self { kind: Kind::Test, items: Vec::new(), revision: 0, only_to: None }
     }
 
     #[must_use]
     pub const fn heartbeat() -> Self {
-        Self { kind: Kind::Heartbeat, items: Vec::new(), revision: 0 }
+        Self { kind: Kind::Heartbeat, items: Vec::new(), revision: 0, only_to: None }
     }
 
     fn open(&self) -> impl Iterator<Item = &Item> {
         self.items.iter().filter(|item| item.state != State::Ended)
+    }
+
+    /// The machine that reports an outage without knowing whether only it is cut off.
+    fn lone_witness(&self) -> Option<&str> {
+        self.open().find_map(|item| item.problem.seen_by.as_deref())
     }
 
     /// `None` if the message is not about problems.
@@ -84,7 +105,10 @@ impl Message {
     /// It goes into headers, so it has only printable ASCII, and no text of a problem.
     pub(crate) fn title(&self, cluster: &str) -> String {
         let state = match (self.status(), self.open().count()) {
-            (Some(HealthStatus::Down), _) => "down".to_owned(),
+            (Some(HealthStatus::Down), _) => match self.lone_witness() {
+                Some(machine) => format!("no majority in reach of {}", machine.escape_default()),
+                None => "down".to_owned(),
+            },
             (Some(HealthStatus::Degraded), _) => "degraded".to_owned(),
             (_, 0) => "ok again".to_owned(),
             (_, 1) => "1 warning".to_owned(),
@@ -100,8 +124,14 @@ impl Message {
         format!("Cinderblock cluster {}: {news}", cluster.escape_default())
     }
 
-    fn meaning(&self) -> &'static str {
-        match self.status() {
+    fn meaning(&self) -> String {
+        if let Some(machine) = self.lone_witness() {
+            return format!(
+                "{machine} cannot reach a majority of the cluster. It cannot tell whether only it \
+                 is cut off, or whether requests wait."
+            );
+        }
+        let meaning = match self.status() {
             None if self.kind == Kind::Test => "Messages of this cluster reach you.",
             None => "A control API of this cluster is running.",
             Some(HealthStatus::Down) => {
@@ -111,7 +141,8 @@ impl Message {
                 "All volumes are served, but some have fewer healthy replicas than they should."
             }
             Some(HealthStatus::Ok) => "The replicas of all volumes are healthy.",
-        }
+        };
+        meaning.to_owned()
     }
 
     /// The whole message as plain text.
@@ -140,14 +171,15 @@ impl Message {
         text + END
     }
 
-    pub(crate) fn json(&self, cluster: &str) -> Value {
+    pub(crate) fn json(&self, cluster: &str, sender: &str) -> Value {
         json!({
             "cluster": cluster,
+            "sender": sender,
             "kind": self.kind,
             "status": self.status(),
             "title": self.title(cluster),
             "text": self.text(cluster),
-            "problems": self.items,
+            "problems": Vec::from_iter(self.items.iter().map(Item::json)),
         })
     }
 }

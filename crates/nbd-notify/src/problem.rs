@@ -1,12 +1,15 @@
 //! Turns the reasons and warnings of health into problems.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use nbd_api::text::clipped;
-use nbd_api::{ClusterHealth, HealthStatus, HealthWarning, WarningKind};
+use nbd_api::{ClusterHealth, HealthStatus, HealthWarning, ShardHealth, WarningKind};
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 const TEXT_BYTES_MAX: usize = 400;
+const MACHINE_BYTES_MAX: usize = 100;
 
 /// What identifies a problem. Its text does not, because that contains ages and amounts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -44,24 +47,85 @@ pub struct Problem {
     pub id: ProblemId,
     pub message: String,
     pub advice: String,
-    /// The number of warnings with this ID, or of shards that are down. A change of it is news.
+    /// The number of volumes or warnings with this ID, or of shards that are down.
     pub count: usize,
+    /// Stands for the names of the volumes, if health has named all of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) digest: Option<u32>,
+    /// The machine that reaches no majority. It cannot know whether the shards work for others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) seen_by: Option<String>,
 }
 
-pub(crate) fn problems(health: &ClusterHealth) -> BTreeMap<ProblemId, Problem> {
-    let mut all = BTreeMap::<ProblemId, Problem>::new();
-    for warning in health.problems() {
-        let HealthWarning { kind, node, peer, message, advice, .. } = warning;
-        let id = ProblemId { kind, node, peer };
-        let line = |text: &str| clipped(text, TEXT_BYTES_MAX);
-        if let Some(known) = all.get_mut(&id) {
-            known.message = line(&format!("{}; {message}", known.message));
-            // Shards are repaired one after another, and that deserves no message for each.
-            known.count += usize::from(!id.is(WarningKind::ShardDegraded));
-        } else {
-            let (message, advice) = (line(&message), line(&advice));
-            all.insert(id.clone(), Problem { id, message, advice, count: 1 });
+impl Problem {
+    pub(crate) fn has_extent_of(&self, other: &Self) -> bool {
+        (self.count, self.digest) == (other.count, other.digest)
+    }
+
+    /// Whether somebody who knows `earlier` needs a message. A shrinking warning deserves none.
+    #[must_use]
+    pub fn is_news_after(&self, earlier: &Self) -> bool {
+        match self.count.cmp(&earlier.count) {
+            Ordering::Greater => true,
+            Ordering::Less => self.id.is_status(),
+            Ordering::Equal => self.digest.zip(earlier.digest).is_some_and(|(a, b)| a != b),
         }
     }
-    all
+}
+
+/// The problems in `health`, which the control API of `machine` has collected.
+pub(crate) fn problems(health: &ClusterHealth, machine: &str) -> BTreeMap<ProblemId, Problem> {
+    let mut groups = BTreeMap::<ProblemId, Vec<HealthWarning>>::new();
+    for warning in health.problems() {
+        let HealthWarning { kind, node, peer, .. } = warning.clone();
+        groups.entry(ProblemId { kind, node, peer }).or_default().push(warning);
+    }
+    // Only a leader reports the spare voters.
+    let lacks_leader =
+        |it: &ShardHealth| it.status == HealthStatus::Down && it.spare_voters.is_none();
+    let is_alone = health.shards.iter().any(|it| it.shard == 0 && lacks_leader(it));
+    let problem = |(id, warnings): (ProblemId, Vec<HealthWarning>)| {
+        let problem = combine(id.clone(), &warnings);
+        (id, if is_alone { as_seen_alone(problem, health, machine) } else { problem })
+    };
+    groups.into_iter().map(problem).collect()
+}
+
+fn combine(id: ProblemId, warnings: &[HealthWarning]) -> Problem {
+    let messages = Vec::from_iter(warnings.iter().map(|it| it.message.as_str()));
+    let advice = warnings.first().map_or("", |it| &it.advice);
+    let count = warnings.iter().map(|it| it.volume_count.unwrap_or(1)).fold(0, u64::saturating_add);
+    // Shards are repaired one after another, and that deserves no message for each.
+    let count = if id.is(WarningKind::ShardDegraded) { 1 } else { count };
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
+    let mut names = Vec::from_iter(warnings.iter().flat_map(|it| it.volumes.clone()));
+    names.sort_unstable();
+    let digest = u32::try_from(xxh3_64(names.join("\n").as_bytes()) >> 32).ok();
+    let digest = digest.filter(|_| names.len() == count);
+    let (message, advice) = (line(&messages.join("; ")), line(advice));
+    Problem { id, message, advice, count, digest, seen_by: None }
+}
+
+/// A machine that is cut off sees the same as one whose cluster is down. So it may claim no outage,
+/// and its advice must do no harm to a cluster that works.
+fn as_seen_alone(problem: Problem, health: &ClusterHealth, machine: &str) -> Problem {
+    let machine = clipped(machine, MACHINE_BYTES_MAX);
+    if let Some(node) = problem.id.node.as_ref().filter(|_| problem.id.is(WarningKind::NodeDown)) {
+        return Problem { message: format!("node {node} does not answer {machine}"), ..problem };
+    }
+    if !problem.id.is(WarningKind::ShardDown) {
+        return problem;
+    }
+    let down = health.shards.iter().filter(|shard| shard.status == HealthStatus::Down);
+    let down = Vec::from_iter(down.map(|it| format!("shard {} is down or out of reach", it.shard)));
+    let message = line(&format!("{}: {machine} cannot reach a majority", down.join("; ")));
+    let advice = format!(
+        "run `nbdctl health` on another machine. If the cluster works there, check the network \
+         of {machine}. Otherwise start the machines that are down"
+    );
+    Problem { message, advice, seen_by: Some(machine), ..problem }
+}
+
+fn line(text: &str) -> String {
+    clipped(text, TEXT_BYTES_MAX)
 }

@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use nbd_api::receiver::{Delivery, ReceiverFormat};
+use nbd_api::receiver::ReceiverFormat;
 use nbd_api::{ClusterHealth, Timestamp};
 use serde_json::{Value, from_value, json};
 
-use crate::destination::webhook::content;
+use crate::destination::webhook::{content, retry_time};
 use crate::message::Kind::{self, Problem, Reminder, Resolved};
-use crate::{Destination, Journal, Message, Tracker};
+use crate::send_error::{Reach, Recipients};
+use crate::{Destination, Journal, Message, SendError, Tracker};
 
 const DELAY: Duration = Duration::from_secs(30);
 
@@ -23,11 +24,26 @@ fn warns(kinds: &[&str]) -> ClusterHealth {
     health("ok", &[], kinds)
 }
 
+fn overdue(volumes: &[&str]) -> ClusterHealth {
+    let mut health = warns(&["mirror_overdue"]);
+    health.warnings[0].volumes = volumes.iter().map(ToString::to_string).collect();
+    health.warnings[0].volume_count = Some(volumes.len() as u64);
+    health
+}
+
+fn tracker() -> Tracker {
+    Tracker::new(DELAY, "m3".to_owned())
+}
+
+fn refusal() -> SendError {
+    "refused".to_owned().into()
+}
+
 struct Sender {
     tracker: Tracker,
     journal: Journal,
     now: (Instant, Timestamp),
-    error: Option<String>,
+    error: Option<SendError>,
     last: Message,
 }
 
@@ -35,7 +51,7 @@ impl Sender {
     fn new() -> Self {
         let (mut journal, now) = (Journal::default(), (Instant::now(), Timestamp::now()));
         journal.add_receiver("ops");
-        Self { tracker: Tracker::new(DELAY), journal, now, error: None, last: Message::test() }
+        Self { tracker: tracker(), journal, now, error: None, last: Message::test() }
     }
 
     fn run(&mut self, seconds: u32, health: &ClusterHealth) -> Vec<Kind> {
@@ -47,10 +63,7 @@ impl Sender {
                 self.journal.apply(&changes, time);
             }
             if let Some(message) = self.journal.message("ops", &[], time) {
-                self.journal.note("ops", &message, &Delivery { time, error: self.error.clone() });
-                if self.error.is_none() {
-                    self.journal.note_arrival("ops", &message, time);
-                }
+                self.journal.note("ops", &message, self.error.as_ref(), time);
                 sent.push(message.kind);
                 self.last = message;
             }
@@ -83,7 +96,7 @@ fn a_lost_machine_and_its_return_make_one_message_each_also_with_a_new_sender() 
     sender.sends(3, &health("down", &["b"], &[]), &[]);
     sender.sends(17, &health("degraded", &["b"], &[]), &[]);
     sender.sends(21, &lost, &[Problem]);
-    sender.tracker = Tracker::new(DELAY);
+    sender.tracker = tracker();
     sender.sends(100, &lost, &[]);
     sender.sends(12, &health("degraded", &[], &["control"]), &[]);
     sender.sends(100, &warns(&[]), &[Resolved]);
@@ -101,6 +114,50 @@ fn worse_is_news_and_an_outage_ends_nothing() {
 }
 
 #[test]
+fn a_further_or_another_volume_is_news_and_one_less_is_not() {
+    let mut sender = Sender::new();
+    sender.sends(60, &overdue(&["a"]), &[Problem]);
+    sender.sends(60, &overdue(&["b", "a"]), &[Problem]);
+    sender.sends(60, &overdue(&["a", "b"]), &[]);
+    sender.sends(60, &overdue(&["a"]), &[]);
+    sender.sends(60, &overdue(&["b", "a"]), &[Problem]);
+    sender.sends(60, &overdue(&["c", "a"]), &[Problem]);
+}
+
+#[test]
+fn an_unconfirmed_message_is_repeated_each_hour() {
+    let mut sender = Sender { error: Some(refusal().reaching(Reach::Unknown)), ..Sender::new() };
+    sender.sends(60, &warns(&["slow"]), &[Problem]);
+    assert!(sender.journal.is_failing("ops"));
+    let mut health = warns(&["slow", "receiver_failing"]);
+    health.warnings[1].peer = Some("ops".to_owned());
+    sender.sends(3500, &health, &[]);
+    sender.sends(3600, &health, &[Reminder]);
+    sender.error = None;
+    sender.sends(7200, &health, &[Reminder]);
+}
+
+#[test]
+fn a_deferred_recipient_is_retried_alone_and_is_an_error_after_half_an_hour() {
+    let reach = Reach::Part { deferred: Recipients(2), is_final: false };
+    let mut sender = Sender { error: Some(refusal().reaching(reach)), ..Sender::new() };
+    let has_error = |sender: &Sender| sender.journal.delivery("ops").unwrap().error.is_some();
+    sender.run(1800, &warns(&["slow"]));
+    assert!(sender.last.only_to == Some(Recipients(2)) && !has_error(&sender));
+    sender.run(60, &warns(&["slow"]));
+    assert!(has_error(&sender) && !sender.journal.is_failing("ops"));
+    sender.sends(60, &warns(&["slow"]), &[]);
+}
+
+#[test]
+fn a_server_can_ask_for_a_pause_of_up_to_an_hour() {
+    let now: Timestamp = "1994-11-06T08:49:00Z".parse().unwrap();
+    let wait = |wish| retry_time(wish, now).map(|time| time.duration_since(now).as_secs());
+    let wishes = ["300", "Sun, 06 Nov 1994 08:49:37 GMT", "18446744073709551615", "soon"];
+    assert_eq!(wishes.map(wait), [Some(300), Some(37), Some(3600), None]);
+}
+
+#[test]
 fn flapping_neither_floods_nor_stays_silent() {
     for (seconds, messages) in [(10, 1), (40, 9)] {
         let mut sender = Sender::new();
@@ -113,7 +170,7 @@ fn flapping_neither_floods_nor_stays_silent() {
 
 #[test]
 fn a_receiver_hears_of_what_came_and_went_while_it_failed() {
-    let mut sender = Sender { error: Some("refused".to_owned()), ..Sender::new() };
+    let mut sender = Sender { error: Some(refusal()), ..Sender::new() };
     sender.run(60, &warns(&["slow"]));
     sender.run(60, &warns(&[]));
     sender.error = None;
@@ -137,7 +194,7 @@ fn an_end_that_was_not_sent_outlasts_the_merge() {
         let (mut alone, mut other) = (Sender::new(), Sender::new());
         let base = alone.journal.clone();
         alone.sends(60, &health("down", &["a", "b"], &[]), &[Problem]);
-        alone.error = (!is_sent).then(|| "refused".to_owned());
+        alone.error = (!is_sent).then(refusal);
         alone.run(60, &warns(&[]));
         for expected in [if is_sent { &[][..] } else { &[Resolved] }, &[]] {
             other.journal.merge(&base, &alone.journal);
@@ -149,10 +206,10 @@ fn an_end_that_was_not_sent_outlasts_the_merge() {
 #[test]
 fn repeated_heartbeats_and_failures_change_nothing() {
     let mut journal = Sender::new().journal;
-    for error in [None, Some("refused".to_owned()), None] {
+    for error in [None, Some(refusal()), None] {
         for (time, is_change) in [(Timestamp::UNIX_EPOCH, true), (Timestamp::MAX, false)] {
             let before = journal.clone();
-            journal.note("ops", &Message::heartbeat(), &Delivery { time, error: error.clone() });
+            journal.note("ops", &Message::heartbeat(), error.as_ref(), time);
             assert_eq!(journal != before, is_change);
         }
     }
@@ -166,9 +223,10 @@ fn any_text_stays_text_and_fits() {
         let name = Some(format!("{number:063}"));
         (warning.node, warning.peer) = (name.clone(), name);
         (warning.message, warning.advice) = (text.clone(), text.clone());
+        warning.volumes = vec!["db".to_owned()];
     }
     sender.sends(60, &health, &[Problem]);
-    let body = |format| content(format, "prod", &sender.last).body;
+    let body = |format| content(format, "prod", "m3", &sender.last).body;
     let slack: Value = serde_json::from_str(&body(ReceiverFormat::Slack)).unwrap();
     let slack = slack["text"].as_str().unwrap();
     assert!(slack.contains("&lt;!channel&gt; &amp; \"ü\"  Bcc") && !slack.contains('<'));
@@ -176,10 +234,12 @@ fn any_text_stays_text_and_fits() {
     assert!(!sender.last.title("a\r\nb").contains('\n'));
 
     sender.sends(60, &self::health("down", &[], &[]), &[Problem]);
-    let failure = Delivery { time: sender.now.1, error: Some(text) };
-    for name in (1..16).map(|number| format!("{number:032}")) {
+    let reach = Reach::Part { deferred: Recipients(u64::MAX), is_final: true };
+    let failure = SendError::from(text).reaching(reach);
+    sender.journal.remove_receiver("ops");
+    for name in (0..16).map(|number| format!("{number:032}")) {
         sender.journal.add_receiver(&name);
-        sender.journal.note(&name, &Message::test(), &failure);
+        sender.journal.note(&name, &sender.last, Some(&failure), sender.now.1);
     }
     let stored = serde_json::to_string(&sender.journal).unwrap();
     assert!(stored.len() <= Journal::BYTES_MAX, "{}", stored.len());
@@ -194,6 +254,7 @@ fn a_mistake_is_named_without_the_url() {
         ("url", json!({"url": "https://a.invalid:hidden"})),
         ("url", json!({"url": "http://me:hidden@a.invalid"})),
         ("url", json!({"url": "smtp://me:1/hidden@a.invalid"})),
+        ("ca_certificates", json!({"url": "https://a.invalid", "ca_certificates": "hidden"})),
         ("format", json!({"url": "smtp://a.invalid", "format": "slack"})),
         ("to", json!({"url": "smtp://a.invalid"})),
         ("to", json!({"url": "smtp://a.invalid", "to": ["a@a.invalid\r\nBcc: b@a.invalid"]})),

@@ -19,7 +19,7 @@ const MEMORY_DELAYS: u32 = 10;
 /// What a [`Journal`] lacks.
 #[derive(Debug)]
 pub struct Changes {
-    /// Also the problems whose count has changed.
+    /// Also the problems whose count or volumes have changed.
     pub(crate) begun: Vec<Problem>,
     pub(crate) ended: Vec<ProblemId>,
 }
@@ -28,6 +28,8 @@ pub struct Changes {
 #[derive(Debug)]
 pub struct Tracker {
     delay: Duration,
+    /// What messages call the machine of this process.
+    machine: String,
     seen: BTreeMap<ProblemId, Seen>,
     /// Since when each open problem of the journal has certainly been absent.
     absent: BTreeMap<ProblemId, Instant>,
@@ -51,7 +53,7 @@ impl Seen {
     }
 
     fn update(&mut self, problem: Problem, now: Instant) {
-        if self.since.is_none() || problem.count != self.problem.count {
+        if self.since.is_none() || !problem.has_extent_of(&self.problem) {
             self.count_since = now;
         }
         if self.since.is_some() {
@@ -71,8 +73,8 @@ impl Seen {
 impl Tracker {
     /// A problem begins once it has lasted for `delay`. It ends after an absence of half as long.
     #[must_use]
-    pub const fn new(delay: Duration) -> Self {
-        Self { delay, seen: BTreeMap::new(), absent: BTreeMap::new() }
+    pub const fn new(delay: Duration, machine: String) -> Self {
+        Self { delay, machine, seen: BTreeMap::new(), absent: BTreeMap::new() }
     }
 
     /// The recent problems, with their latest texts.
@@ -101,7 +103,7 @@ impl Tracker {
     }
 
     fn note_present(&mut self, health: &ClusterHealth, now: Instant) {
-        let (present, memory) = (problems(health), self.delay * MEMORY_DELAYS);
+        let (present, memory) = (problems(health, &self.machine), self.delay * MEMORY_DELAYS);
         self.seen.retain(|id, seen| {
             seen.since = seen.since.filter(|_| present.contains_key(id));
             if seen.since.is_some_and(|since| now - since > memory) {
@@ -125,7 +127,7 @@ impl Tracker {
         }
     }
 
-    /// The present problems that `journal` lacks or has with another count, and their ages.
+    /// The present problems that `journal` lacks or has with another extent, and their ages.
     fn unreported(
         &self,
         health: &ClusterHealth,
@@ -135,7 +137,7 @@ impl Tracker {
         let with_age = |seen: &Seen| {
             let (Problem { id, count, .. }, since) = (&seen.problem, seen.since?);
             let age = match journal.open().find(|open| open.id == *id) {
-                Some(open) if *count == open.count => return None,
+                Some(open) if seen.problem.has_extent_of(open) => return None,
                 Some(open) if *count < open.count && id.may_be_hidden(health) => return None,
                 Some(_) => now - seen.count_since,
                 None if !journal.has_room_for(id) => return None,

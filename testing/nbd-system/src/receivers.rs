@@ -1,4 +1,6 @@
-//! Receivers of notifications on loopback: a webhook, and the mail server aiosmtpd.
+//! Receivers of notifications on loopback: a webhook, and the mail servers aiosmtpd and Exim.
+
+mod exim;
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,10 +13,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde_json::Value;
 
+pub use self::exim::Exim;
+
 /// Longer than the minute within which a problem is reported.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The body of each answer of a [`Webhook`]. The product must never show it.
+/// The body of each answer of a [`Webhook`]. Only `notify test` may show it.
 pub const ANSWER_BODY: &str = "private-answer";
 
 /// A request or a mail.
@@ -80,6 +84,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub enum Answer {
     /// With the header `Location: /moved`.
     Status(u16),
+    /// Status 429, with these seconds in `Retry-After`.
+    Later(u32),
+    /// Status 404 for all methods but `GET`.
+    OnlyToGet,
     Never,
     /// Status 200, and a body without an end.
     Endless,
@@ -126,10 +134,18 @@ fn serve(mut stream: &TcpStream, inbox: &Inbox, answer: Answer) -> anyhow::Resul
     let mut request = Received { target, headers, body: String::new() };
     let length = request.header("content-length").unwrap_or("0").parse()?;
     (&mut reader).take(length).read_to_string(&mut request.body)?;
+    let (target, is_get) = (request.target.clone(), request.target.starts_with("GET "));
     inbox.push(request);
     match answer {
         Answer::Status(status) => {
-            write!(stream, "HTTP/1.1 {status} X\r\nLocation: /moved\r\n\r\n{ANSWER_BODY}")?;
+            write!(stream, "HTTP/1.1 {status} X\r\nLocation: /moved\r\n\r\n")?;
+            write!(stream, "{ANSWER_BODY}\x1b to {target}\nsecond line")?;
+        }
+        Answer::Later(seconds) => {
+            write!(stream, "HTTP/1.1 429 X\r\nRetry-After: {seconds}\r\n\r\n")?;
+        }
+        Answer::OnlyToGet => {
+            write!(stream, "HTTP/1.1 {} X\r\n\r\n", if is_get { 200 } else { 404 })?
         }
         Answer::Never => _ = io::copy(&mut reader, &mut io::sink())?,
         Answer::Endless => {
@@ -140,7 +156,8 @@ fn serve(mut stream: &TcpStream, inbox: &Inbox, answer: Answer) -> anyhow::Resul
     Ok(())
 }
 
-/// An SMTP server that keeps all mail. It refuses the recipients named `nobody`.
+/// An SMTP server that keeps all mail. It refuses the recipients named `nobody`, and defers
+/// `grey` once. It hangs up without confirming a mail to `mute`.
 #[derive(Debug)]
 pub struct MailServer {
     pub port: u16,

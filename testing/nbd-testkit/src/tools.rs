@@ -39,9 +39,18 @@ pub fn conda_tool(name: &str) -> Option<PathBuf> {
     in_environment("conda", name)
 }
 
+/// Debian's mail server, which the long tier unpacks into `target/tools`.
+pub fn exim() -> Option<PathBuf> {
+    in_target("exim/usr/sbin/exim4")
+}
+
 fn in_environment(name: &str, program: &str) -> Option<PathBuf> {
+    in_target(&format!("{name}/bin/{program}"))
+}
+
+fn in_target(program: &str) -> Option<PathBuf> {
     let test = env::current_exe().ok()?;
-    let candidate = |directory: &Path| directory.join("tools").join(name).join("bin").join(program);
+    let candidate = |directory: &Path| directory.join("tools").join(program);
     test.ancestors().map(candidate).find(|path| is_executable(path))
 }
 

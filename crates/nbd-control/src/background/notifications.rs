@@ -73,6 +73,15 @@ fn has_receivers(api: &Background) -> bool {
     !api.stored::<Notifications>().receivers.is_empty()
 }
 
+/// What messages call this machine.
+fn machine(api: &Background) -> String {
+    let own = api.tls.as_ref().and_then(nbd_tls::Tls::certificate);
+    // `init` and `join` name the certificate after the machine.
+    let prefix = format!("{}.", nbd_ca::CONTROL);
+    let joined = own.as_ref().and_then(|own| own.identity.name.strip_prefix(&prefix));
+    joined.unwrap_or_else(|| api.peers.name()).to_owned()
+}
+
 /// Watches and sends until the process stops.
 pub(crate) async fn run(api: &Arc<Background>) {
     tokio::select! {

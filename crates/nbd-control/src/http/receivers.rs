@@ -18,6 +18,9 @@ use crate::service::scope::Scope;
 const DAY_SECONDS: u64 = 86_400;
 const URL_BYTES_MAX: usize = 2048;
 
+/// Enough for a chain. The record of all receivers has no room for a whole bundle of CAs.
+const CERTIFICATES_BYTES_MAX: usize = 8192;
+
 /// Add a receiver
 ///
 /// It gets the problems of the cluster, or heartbeats. No answer shows its URL. Safe to repeat.
@@ -40,6 +43,7 @@ pub(super) async fn add(
         to: fields.collection("to", "a list of mail addresses"),
         from: fields.typed("from", "a mail address"),
         heartbeat_seconds: fields.typed("heartbeat_seconds", "a whole number"),
+        ca_certificates: fields.text("ca_certificates", 0..=CERTIFICATES_BYTES_MAX),
     };
     if settings.heartbeat_seconds.is_some_and(|seconds| !(1..=DAY_SECONDS).contains(&seconds)) {
         fields.reject("/heartbeat_seconds", "must be from 1 second to 1 day");
@@ -81,7 +85,8 @@ pub(super) async fn remove(
 
 /// Test a receiver
 ///
-/// Sends a message from this control API, also during a pause. A failure is in the field `error`.
+/// Sends a message from this control API, also during a pause. A failure is in the field `error`,
+/// with the first line of the server's refusal. After 27 s, the delivery goes on without the caller.
 #[utoipa::path(
     post, path = "/receivers/{name}/test", tag = "notifications", operation_id = "testReceiver",
     params(("name" = String, Path, description = "The receiver's name.")),

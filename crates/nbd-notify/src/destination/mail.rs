@@ -1,19 +1,18 @@
-//! Sends a message over SMTP. `lettre` reads at most 100 kB of each reply.
+//! Writes a message as a mail, and hands it to the server for each recipient.
 
+use std::hash::{BuildHasher as _, RandomState};
+
+use lettre::Address;
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
-use lettre::transport::smtp::authentication::Credentials;
-use lettre::transport::smtp::client::{Tls, TlsParameters};
-use lettre::transport::smtp::{AsyncSmtpTransportBuilder, Error, SMTP_PORT, SUBMISSIONS_PORT};
-use lettre::{Address, AsyncSmtpTransport, AsyncTransport as _, Tokio1Executor};
+use nbd_api::Timestamp;
 use nbd_api::receiver::AddReceiver;
-use percent_encoding::percent_decode_str;
 use reqwest::Url;
 
-use super::{
-    InvalidReceiver, SendError, has_login, host, invalid, is_loopback, root_cause, set_up_tls,
-};
+use super::smtp::{Session, explain};
+use super::{Destination, InvalidReceiver, decode, invalid};
 use crate::message::Message;
+use crate::send_error::{Reach, Recipients, SendError};
 
 pub(super) struct Mail {
     from: Address,
@@ -42,37 +41,63 @@ impl Mail {
 
     pub(super) async fn send(
         &self,
-        url: &Url,
+        destination: &Destination,
         cluster: &str,
         message: &Message,
     ) -> Result<(), SendError> {
-        let mail = self.compose(cluster, message)?;
-        let name = host(url).to_owned();
-        let parameters = set_up_tls(move || TlsParameters::new(name)).await?;
-        let mut server = server(url).tls(encryption(url, parameters));
-        let mut result = transmit(server.clone(), &mail).await;
-        // A machine's own mail server often offers STARTTLS with a certificate that nobody trusts.
-        let needs_no_tls = url.scheme() == "smtp" && is_loopback(url) && !has_login(url);
-        if needs_no_tls && result.as_ref().is_err_and(|error| error.status().is_none()) {
-            server = server.tls(Tls::None);
-            result = transmit(server.clone(), &mail).await;
-        }
-        let Err(error) = result else { return Ok(()) };
-        // This option hides refusals, so the first attempt goes without it.
-        if let Some(code) = error.status().filter(|_| self.to.len() > 1)
-            && transmit(server.allow_partial_recipients(true), &mail).await.is_ok()
-        {
-            let cause = format!("the server refuses some of the recipients with code {code}");
-            return Err(SendError { cause, is_partial: true });
-        }
-        Err(explain(&error).into())
+        let name = own_name(&rustix::system::uname().nodename().to_string_lossy(), &self.from);
+        let mail = self.compose(cluster, message, &name)?.formatted();
+        let mut session = Session::open(destination, name).await?;
+        let result = self.transmit(&mut session, &mail, message.only_to).await;
+        session.close().await;
+        result
     }
 
-    fn compose(&self, cluster: &str, message: &Message) -> Result<lettre::Message, String> {
+    async fn transmit(
+        &self,
+        session: &mut Session,
+        mail: &[u8],
+        only_to: Option<Recipients>,
+    ) -> Result<(), SendError> {
+        session.begin(&self.from, mail.is_ascii()).await?;
+        let is_wanted =
+            |(position, _): &(usize, _)| only_to.is_none_or(|it| it.contains(*position));
+        let (mut is_accepted, mut deferred, mut refusals) = (false, Recipients::default(), vec![]);
+        for (position, address) in self.to.iter().enumerate().filter(is_wanted) {
+            let Some(refusal) = session.add_recipient(address).await? else {
+                is_accepted = true;
+                continue;
+            };
+            if refusal.is_transient() {
+                deferred.insert(position);
+            }
+            refusals.push(refusal);
+        }
+        if is_accepted {
+            session.send(mail).await?;
+        }
+        let Some(worst) = refusals.iter().max_by_key(|it| it.is_permanent()) else { return Ok(()) };
+        let error = explain(worst);
+        let Some(code) = worst.status().filter(|_| is_accepted || only_to.is_some()) else {
+            return Err(error);
+        };
+        let cause = format!("the server refuses some of the recipients with code {code}");
+        let reach = Reach::Part { deferred, is_final: worst.is_permanent() };
+        Err(SendError { cause, reach, ..error })
+    }
+
+    fn compose(
+        &self,
+        cluster: &str,
+        message: &Message,
+        own_name: &str,
+    ) -> Result<lettre::Message, String> {
+        let now = Timestamp::now();
+        let id = format!("<{}.{:x}@{own_name}>", now.as_second(), RandomState::new().hash_one(now));
         let mut mail = lettre::Message::builder()
             .from(Mailbox::new(Some("Cinderblock".to_owned()), self.from.clone()))
             .subject(message.title(cluster))
-            .message_id(None)
+            .message_id(Some(id))
             .header(ContentType::TEXT_PLAIN);
         for address in &self.to {
             mail = mail.to(Mailbox::new(None, address.clone()));
@@ -86,47 +111,17 @@ fn address(field: &'static str, text: &str) -> Result<Address, InvalidReceiver> 
     address.ok_or_else(|| invalid(field, format!("{text:?} is no address like ops@example.com")))
 }
 
-fn decode(text: &str) -> String {
-    percent_decode_str(text).decode_utf8_lossy().into_owned()
-}
-
-fn encryption(url: &Url, parameters: TlsParameters) -> Tls {
-    match url.scheme() {
-        "smtps" => Tls::Wrapper(parameters),
-        _ if has_login(url) && !is_loopback(url) => Tls::Required(parameters),
-        _ => Tls::Opportunistic(parameters),
-    }
-}
-
-fn server(url: &Url) -> AsyncSmtpTransportBuilder {
-    let usual_port = if url.scheme() == "smtps" { SUBMISSIONS_PORT } else { SMTP_PORT };
-    let mut builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host(url))
-        .port(url.port().unwrap_or(usual_port));
-    if let Some(password) = url.password() {
-        builder = builder.credentials(Credentials::new(decode(url.username()), decode(password)));
-    }
-    builder
-}
-
-async fn transmit(server: AsyncSmtpTransportBuilder, mail: &lettre::Message) -> Result<(), Error> {
-    server.build::<Tokio1Executor>().send(mail.clone()).await.map(drop)
-}
-
-/// The texts of `lettre` for refusals and invalid replies quote the server.
-fn explain(error: &Error) -> String {
-    let Some(code) = error.status() else {
-        if error.is_response() {
-            return "the server does not answer with SMTP: check the scheme and port".to_owned();
-        }
-        return format!("cannot send to the server: {}", root_cause(error));
+/// The host's full name, or else the sender's domain. Some servers refuse any other greeting.
+fn own_name(host: &str, from: &Address) -> String {
+    let is_label = |label: &str| {
+        !label.is_empty() && label.chars().all(|it| it.is_ascii_alphanumeric() || it == '-')
     };
-    let advice = match code.to_string().as_str() {
-        "530" => "it wants a password, or TLS with a certificate that this machine trusts",
-        "534" | "535" => "check the user and the password",
-        _ if error.is_transient() => "it cannot take mail now",
-        _ => "check the sender and the recipients",
-    };
-    format!("the server refuses the mail with code {code}: {advice}")
+    if host.contains('.') && host.split('.').all(is_label) && !host.starts_with("localhost.") {
+        return host.to_owned();
+    }
+    // The parser of URLs turns an international name into ASCII.
+    let url = Url::parse(&format!("http://{}", from.domain())).ok();
+    url.as_ref().and_then(Url::domain).unwrap_or_else(|| from.domain()).to_owned()
 }
 
 #[cfg(test)]
@@ -134,11 +129,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_leaves_the_machine_only_with_tls() {
-        let parameters = TlsParameters::new("mail.invalid".to_owned()).unwrap();
-        let of = |url: &str| encryption(&url.parse().unwrap(), parameters.clone());
-        assert!(matches!(of("smtp://me:word@mail.invalid"), Tls::Required(_)));
-        assert!(matches!(of("smtps://me:word@mail.invalid"), Tls::Wrapper(_)));
-        assert!(matches!(of("smtp://me:word@[::1]"), Tls::Opportunistic(_)));
+    fn the_greeting_is_a_full_name() {
+        let of = |host| own_name(host, &"ops@b\u{fc}ro.example".parse().unwrap());
+        assert_eq!(of("m1.example.com"), "m1.example.com");
+        for host in ["m1", "localhost.localdomain", "m_1.example", "m1."] {
+            assert_eq!(of(host), "xn--bro-hoa.example");
+        }
     }
 }

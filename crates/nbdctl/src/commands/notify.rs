@@ -16,8 +16,8 @@ use crate::failure::{FAILED, Failure};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, ListPrinter, Output};
 
-/// More than the control API accepts as a URL.
-const FILE_BYTES_MAX: u64 = 8192;
+/// More than the control API accepts as a URL, or as certificates.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub(crate) const HELP: &str = "\
 Examples:
@@ -91,6 +91,9 @@ struct AddArgs {
     /// Send a request at this interval, and no problems. For a service that notices silence.
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     heartbeat: Option<u64>,
+    /// Also trust the certificates in this PEM file: a private CA, or the server's own certificate.
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
 }
 
 fn message_format(text: &str) -> Result<ReceiverFormat, &'static str> {
@@ -125,7 +128,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 
 fn add(mut context: CommandContext, args: AddArgs) -> Result<(), Failure> {
     let url = match &args.url_file {
-        Some(file) => read_url(file).map_err(|error| {
+        Some(file) => read_text(file).map_err(|error| {
             Failure::usage(format!("cannot read the URL from {}: {error}", file.display()))
         })?,
         None => args.target.unwrap_or_default(),
@@ -137,6 +140,7 @@ fn add(mut context: CommandContext, args: AddArgs) -> Result<(), Failure> {
         to: args.to,
         from: args.from,
         heartbeat_seconds: args.heartbeat,
+        ca_certificates: args.ca_file.as_deref().map(read_certificates).transpose()?,
     });
     context.show(&request, |_, receiver| {
         let name = human::visible(&receiver.name);
@@ -144,7 +148,20 @@ fn add(mut context: CommandContext, args: AddArgs) -> Result<(), Failure> {
     })
 }
 
-fn read_url(file: &Path) -> io::Result<String> {
+/// A server's file may also have its key, which must stay here.
+fn read_certificates(file: &Path) -> Result<String, Failure> {
+    let unusable =
+        |why: String| Failure::usage(format!("cannot use the CA file {}: {why}", file.display()));
+    let text = read_text(file).map_err(|error| unusable(error.to_string()))?;
+    let mut blocks = nbd_tls::pem::blocks(&text).map_err(|error| unusable(error.to_string()))?;
+    blocks.retain(|block| block.starts_with("-----BEGIN CERTIFICATE-----"));
+    if blocks.is_empty() {
+        return Err(unusable("it has no certificate in PEM".to_owned()));
+    }
+    Ok(blocks.concat())
+}
+
+fn read_text(file: &Path) -> io::Result<String> {
     let text = if file == Path::new("-") {
         io::read_to_string(io::stdin().take(FILE_BYTES_MAX))?
     } else {

@@ -12,6 +12,9 @@ import sys
 from aiosmtpd.smtp import SMTP, Envelope, Session
 
 
+DEFERRED: set[str] = set()
+
+
 class Printer:
     async def handle_RCPT(
         self,
@@ -23,12 +26,17 @@ class Printer:
     ) -> str:
         if address.startswith("nobody@"):
             return "550 private-answer"
+        if address.startswith("grey@") and address not in DEFERRED:
+            DEFERRED.add(address)
+            return "451 try again"
         envelope.rcpt_tos.append(address)
         return "250 OK"
 
-    async def handle_DATA(self, _server: SMTP, _session: Session, envelope: Envelope) -> str:
+    async def handle_DATA(self, server: SMTP, _session: Session, envelope: Envelope) -> str:
         mail = email.message_from_bytes(envelope.content, policy=email.policy.default)
         print(json.dumps([" ".join(envelope.rcpt_tos), mail.items(), mail.get_content()]))
+        if envelope.rcpt_tos[0].startswith("mute@") and server.transport:
+            server.transport.abort()
         return "250 OK"
 
 

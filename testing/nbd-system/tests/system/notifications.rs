@@ -4,6 +4,7 @@ mod long;
 
 use std::fs;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use nbd_system::receivers::{ANSWER_BODY, Answer, Webhook};
 use nbd_testkit::{Cluster, ClusterBuilder, wait_until};
@@ -82,8 +83,10 @@ fn a_failing_receiver_is_a_warning_that_shows_no_secret() {
 
     for status in [307, 500] {
         webhook.answer(Answer::Status(status));
-        shown += &operator.run("notify test ops", 1);
-        assert_shows(&shown, &[&format!("the server answers {status}")]);
+        let test = operator.run("notify test ops", 1);
+        let reason = format!("it says: {ANSWER_BODY}  to POST /***");
+        assert_shows(&test, &[&format!("the server answers {status}"), &reason]);
+        assert!(!test.contains("hush-") && !test.contains("second line"), "{test}");
     }
     operator.wait_for_warnings("receiver", &["receiver_failing"]);
     for words in ["notify list", "notify list --output json", "health", "events"] {
@@ -104,6 +107,53 @@ fn a_failing_receiver_is_a_warning_that_shows_no_secret() {
     assert_eq!(String::from_utf8_lossy(&grep.output().unwrap().stdout), "");
     operator.run("notify rm ops", 0);
     operator.run("notify test ops", 2);
+}
+
+#[test]
+fn heartbeats_stop_while_no_problem_reaches_anybody() {
+    let (_cluster, operator) = start(builder());
+    let [ops, chat, alive] = ["ops", "chat", "alive --heartbeat 1s"].map(|it| add(&operator, it));
+    let beats = || {
+        alive.inbox.take();
+        wait_until("heartbeats", || alive.inbox.all().len() >= 2);
+    };
+    ops.answer(Answer::Status(404));
+    set_warning(&operator, true);
+    chat.inbox.wait_for("receiver ops fail");
+    beats();
+
+    chat.answer(Answer::Status(404));
+    operator.run("notify test chat", 1);
+    alive.inbox.take();
+    // The next attempt comes at least 5 s after the last. One heartbeat may have been under way.
+    ops.inbox.take();
+    wait_until("two retries", || ops.inbox.all().len() >= 2);
+    assert!(alive.inbox.all().len() <= 1, "{:?}", alive.inbox.all());
+    chat.answer(Answer::Status(200));
+    operator.run("notify test chat", 0);
+    beats();
+}
+
+#[test]
+fn a_heartbeat_falls_back_to_get_and_a_problem_does_not() {
+    let (_cluster, operator) = start(builder());
+    for (name, flags, code) in [("alive", "--heartbeat 1h", 0), ("ops", "--format json", 1)] {
+        add(&operator, &format!("{name} {flags}")).answer(Answer::OnlyToGet);
+        operator.run(&format!("notify test {name}"), code);
+    }
+}
+
+#[test]
+fn all_control_apis_wait_as_long_as_the_server_asks() {
+    let (cluster, operator) = start(builder());
+    let (_second, ops) = (cluster.control(), add(&operator, "ops"));
+    ops.answer(Answer::Later(12));
+    set_warning(&operator, true);
+    ops.inbox.wait_for(WARNING);
+    let refused_at = Instant::now();
+    ops.inbox.take();
+    ops.inbox.wait_for(WARNING);
+    assert!(refused_at.elapsed() > Duration::from_secs(10), "{:?}", refused_at.elapsed());
 }
 
 #[test]

@@ -83,15 +83,14 @@ fn record_events(api: &Background, before: &Journal, after: &Journal) {
     let record = |problem: &Problem, event: Event| {
         api.record_as(String::new(), event.of_node(problem.id.node.as_deref().unwrap_or_default()));
     };
-    for problem in before.open().filter(|it| lacks_warning(after, it)) {
+    // Nodes already record what changes the status of a shard.
+    let is_warning = |problem: &&Problem| !problem.id.is_status();
+    let has_ended = |problem: &&Problem| after.open().all(|open| open.id != problem.id);
+    for problem in before.open().filter(is_warning).filter(has_ended) {
         record(problem, Event::of(EventKind::WarningEnded, format!("ended: {}", problem.message)));
     }
-    for problem in after.open().filter(|it| lacks_warning(before, it)) {
+    let is_news = |it: &&Problem| before.open().all(|old| old.id != it.id || it.is_news_after(old));
+    for problem in after.open().filter(is_warning).filter(is_news) {
         record(problem, Event::of(EventKind::WarningBegan, &problem.message).warning());
     }
-}
-
-/// Nodes already record what changes the status of a shard.
-fn lacks_warning(journal: &Journal, Problem { id, count, .. }: &Problem) -> bool {
-    !id.is_status() && !journal.open().any(|open| open.id == *id && open.count >= *count)
 }

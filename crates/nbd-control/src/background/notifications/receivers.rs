@@ -1,18 +1,26 @@
 //! Adds, lists, tests and removes receivers.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use nbd_api::Timestamp;
 use nbd_api::receiver::{AddReceiver, Delivery, Receiver, Receivers};
 use nbd_model::EventKind;
 use nbd_model::cluster_map::RECORD_BYTES_MAX;
-use nbd_notify::{Destination, Journal, Message};
+use nbd_notify::{Destination, Journal, Message, SendError};
 use nbd_rpc::v1::Event;
+use tokio::time::timeout;
 
-use super::{ATTEMPTS_TOPIC, Attempts, Notifications, StoredReceiver, journal, purpose, sending};
+use super::sending::{self, Attempt};
+use super::{ATTEMPTS_TOPIC, Attempts, Notifications, StoredReceiver, journal, purpose};
 use crate::background::{Background, Context};
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 
 const RECEIVERS_MAX: usize = 16;
+
+/// The HTTP server closes a connection that is idle for 30 s.
+const TEST_PATIENCE: Duration = Duration::from_secs(27);
 
 /// What a record has left beside a full journal and its small fields.
 const RECEIVERS_BYTES_MAX: usize = RECORD_BYTES_MAX - Journal::BYTES_MAX - 1024;
@@ -91,10 +99,25 @@ pub(crate) async fn remove(api: &Scope, name: &str) -> Result<(), ErrorResponse>
     Ok(())
 }
 
-pub(crate) async fn test(api: &Background, name: &str) -> Result<Delivery, ErrorResponse> {
-    let record = api.stored::<Notifications>();
-    let receiver = record.receivers.get(name).ok_or_else(unknown)?;
-    Ok(sending::deliver(api, receiver, &Message::test()).await.delivery)
+/// A slow mail server can take longer than a request may. The delivery then goes on by itself.
+pub(crate) async fn test(api: &Arc<Background>, name: &str) -> Result<Delivery, ErrorResponse> {
+    let receiver = api.stored::<Notifications>().receivers.get(name).ok_or_else(unknown)?.clone();
+    let background = Arc::clone(api);
+    let delivery = async move { sending::deliver(&background, &receiver, &Message::test()).await };
+    let task = api.shutdown.spawn(api.shutdown.token().run_until_cancelled_owned(delivery));
+    let Ok(Ok(Some(Attempt { time, error }))) = timeout(TEST_PATIENCE, task).await else {
+        let error = format!(
+            "the server has not answered within {} s, but the delivery goes on: \
+             `nbdctl notify list` will show its result",
+            TEST_PATIENCE.as_secs()
+        );
+        return Ok(Delivery { time: Timestamp::now(), error: Some(error) });
+    };
+    let describe = |SendError { cause, answer, .. }| match answer {
+        Some(answer) => format!("{cause}; it says: {answer}"),
+        None => cause,
+    };
+    Ok(Delivery { time, error: error.map(describe) })
 }
 
 /// `None` ends a pause.

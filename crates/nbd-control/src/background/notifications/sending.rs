@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::warn;
 
 use super::journal::{self, Place};
-use super::{ATTEMPTS_TOPIC, Notifications, StoredReceiver, purpose};
+use super::{ATTEMPTS_TOPIC, Notifications, StoredReceiver, machine, purpose};
 use crate::background::Background;
 use crate::background::tasks::{run_each, until};
 use crate::service::peers::Lease;
@@ -28,9 +28,8 @@ const RETRY_MIN: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Attempt {
-    pub(super) delivery: Delivery,
-    /// Also if only some recipients of a mail have got it, because retries would flood them.
-    has_arrived: bool,
+    pub(super) time: Timestamp,
+    pub(super) error: Option<SendError>,
 }
 
 pub(super) async fn run(api: &Arc<Background>) {
@@ -71,17 +70,17 @@ async fn send_problems(api: &Background, receiver: &StoredReceiver) {
         let attempt = attempt(api, receiver, &message).await;
         // Otherwise the message is sent again, which is better than skipping another.
         if place == Place::Stored || journal::place(api) == Place::Memory {
-            note(api, name, &message, &attempt).await;
+            note(api, receiver, &message, &attempt).await;
         }
         drop(lease);
-        let has_failed = !attempt.has_arrived;
+        let has_failed = attempt.error.is_some_and(|error| error.needs_retry());
         sleep(if has_failed { pause } else { PAUSE_MIN }).await;
         pause = if has_failed { RETRY_MAX.min(pause * 2) } else { RETRY_MIN };
     }
 }
 
 fn due(api: &Background, name: &str) -> Option<(Message, Place)> {
-    if api.stored::<Notifications>().pause().is_some() {
+    if api.stored::<Notifications>().pause().is_some() || api.removal.is_known() {
         return None;
     }
     journal::read(api, |journal, place| {
@@ -92,11 +91,17 @@ fn due(api: &Background, name: &str) -> Option<(Message, Place)> {
 
 async fn send_heartbeats(api: &Background, receiver: &StoredReceiver, interval: Duration) {
     loop {
-        let lease = lease(api, &receiver.public.name);
+        let name = &receiver.public.name;
+        until(|| may_beat(api, name)).await;
+        let lease = lease(api, name);
         loop {
             await_turn(api, &lease).await;
+            if !may_beat(api, name) {
+                break;
+            }
             let next = Instant::now() + interval;
-            if !deliver(api, receiver, &Message::heartbeat()).await.has_arrived {
+            let attempt = deliver(api, receiver, &Message::heartbeat()).await;
+            if attempt.error.is_some_and(|error| !error.may_have_arrived()) {
                 break;
             }
             sleep_until(next).await;
@@ -104,6 +109,19 @@ async fn send_heartbeats(api: &Background, receiver: &StoredReceiver, interval: 
         drop(lease);
         sleep((interval / 4).clamp(RETRY_MIN, RETRY_MAX)).await;
     }
+}
+
+/// A heartbeat promises that a problem would reach somebody.
+fn may_beat(api: &Background, name: &str) -> bool {
+    let record = api.stored::<Notifications>();
+    let receivers = record.receivers.values().map(|it| &it.public);
+    let mut of_problems = receivers.filter(|it| it.heartbeat_seconds.is_none()).peekable();
+    !api.removal.is_known()
+        && journal::read(api, |journal, _| {
+            let is_mute =
+                of_problems.peek().is_some() && of_problems.all(|it| journal.is_failing(&it.name));
+            !is_mute && journal.may_send(name, Timestamp::now())
+        })
 }
 
 fn lease(api: &Background, name: &str) -> Lease {
@@ -125,31 +143,29 @@ pub(super) async fn deliver(
     message: &Message,
 ) -> Attempt {
     let attempt = attempt(api, receiver, message).await;
-    note(api, &receiver.public.name, message, &attempt).await;
+    note(api, receiver, message, &attempt).await;
     attempt
 }
 
-async fn note(api: &Background, name: &str, message: &Message, attempt: &Attempt) {
-    journal::change(api, |journal| {
-        journal.note(name, message, &attempt.delivery);
-        if attempt.has_arrived {
-            journal.note_arrival(name, message, attempt.delivery.time);
-        }
-    })
-    .await;
+async fn note(api: &Background, receiver: &StoredReceiver, message: &Message, attempt: &Attempt) {
+    let (name, Attempt { time, error }) = (&receiver.public.name, attempt);
+    // A slow test can outlast its receiver.
+    if api.stored::<Notifications>().receivers.get(name) == Some(receiver) {
+        journal::change(api, |journal| journal.note(name, message, error.as_ref(), *time)).await;
+    }
 }
 
 async fn attempt(api: &Background, receiver: &StoredReceiver, message: &Message) -> Attempt {
     let (name, error) = (&receiver.public.name, send(api, receiver, message).await.err());
-    let has_arrived = error.as_ref().is_none_or(|it| it.is_partial);
-    let delivery = Delivery { time: Timestamp::now(), error: error.map(|it| it.cause) };
+    let time = Timestamp::now();
+    let delivery = Delivery { time, error: error.as_ref().map(|it| it.cause.clone()) };
     let mut attempts = api.notifications.attempts.lock();
     let previous = attempts.insert(name.clone(), delivery.clone()).and_then(|it| it.error);
     api.peers.publish(ATTEMPTS_TOPIC, &*attempts);
     if let Some(error) = delivery.error.as_ref().filter(|_| delivery.error != previous) {
         warn!(receiver = %name, %error, "cannot send a notification");
     }
-    Attempt { delivery, has_arrived }
+    Attempt { time, error }
 }
 
 async fn send(
@@ -162,5 +178,5 @@ async fn send(
     let destination = Destination::new(&settings).map_err(|error| error.to_string())?;
     let cluster = api.cluster.config().name().to_string();
     let proxy: FindProxy = |url| nbd_backup::store::web_proxy(url).map_err(|it| it.to_string());
-    destination.send(&cluster, message, proxy).await
+    destination.send(&cluster, &machine(api), message, proxy).await
 }

@@ -6,7 +6,7 @@ use nbd_api::{HealthWarning, Timestamp};
 use nbd_notify::Tracker;
 use tokio::time::{Instant, sleep};
 
-use super::{has_receivers, journal};
+use super::{has_receivers, journal, machine};
 use crate::background::Background;
 
 /// How long a problem must last. A restart or an election takes less.
@@ -27,18 +27,24 @@ fn delay() -> Duration {
 
 pub(super) async fn run(api: &Background) {
     let (lease, delay) = (api.peers.lease("health"), delay());
-    let mut tracker = Tracker::new(delay);
+    let mut tracker = Tracker::new(delay, machine(api));
     loop {
         sleep(if has_receivers(api) { delay / 10 } else { delay / 3 }).await;
         journal::save(api).await;
         // All watch, so that the loss of the holder delays no message. Mere events can wait.
         if !has_receivers(api) && !lease.is_held() {
-            tracker = Tracker::new(delay);
+            tracker = Tracker::new(delay, machine(api));
             api.peers.withdraw(WARNINGS_TOPIC);
             continue;
         }
         let now = Instant::now().into_std();
         let mut health = api.cluster_health().await;
+        if health.removal().is_some() {
+            // If the machine joins again, the cluster must not report what it has seen meanwhile.
+            api.notifications.unsaved.lock().take();
+            tracker = Tracker::new(delay, machine(api));
+            continue;
+        }
         exchange_warnings(api, &mut health.warnings);
         let changes = journal::read(api, |journal, _| tracker.observe(&health, journal, now));
         *api.notifications.latest.lock() = tracker.latest();

@@ -15,6 +15,7 @@ pub(super) fn examples() -> [Example; 5] {
         to: Vec::new(),
         from: None,
         heartbeat_seconds: None,
+        ca_certificates: None,
     };
     let delivery = Delivery { time: timestamp().unwrap_or_default(), error: None };
     let receiver = Receiver {

@@ -65,7 +65,8 @@ fn forms_manage_receivers_and_quotas_and_show_no_url() {
     wait_until("the delivery", || site.page("viewer", "/notifications").contains("Delivered"));
     hook.answer(Answer::Status(500));
     let failed = site.submit("root", "/notifications/test?name=ops", "");
-    check(&failed.body, &["id=\"failure\"", "500"], &["sesame", ANSWER_BODY]);
+    check(&failed.body, &["id=\"failure\"", "500", ANSWER_BODY], &["sesame"]);
+    check(&site.page("viewer", "/notifications"), &["500"], &["sesame", ANSWER_BODY]);
     let result = |path: &str, fields: &str| site.page("root", &site.accept("root", path, fields));
     check(&result("/notifications/pause", "seconds=2h"), &["End the pause"], &["sesame"]);
     check(&result("/notifications/pause", "seconds=0s"), &[], &["End the pause"]);
