@@ -10,6 +10,10 @@ use utoipa::ToSchema;
 
 use crate::{Labels, Timestamp};
 
+/// On a volume, with the value `true`: an admin of the cluster confirms that it needs no backups.
+/// That ends the warnings about its backups. A job that covers the volume still backs it up.
+pub const NO_BACKUP_LABEL: &str = "cinderblock/no-backup";
+
 /// Begins the writer IDs of mirrors: "mirror" in ASCII.
 pub const MIRROR_WRITER_PREFIX: &str = "6d6972726f72";
 
@@ -52,6 +56,12 @@ pub struct LastCopy {
 #[must_use]
 pub fn round_time(labels: &Labels) -> Option<Timestamp> {
     labels.get(COMPLETE_LABEL)?.parse().ok()
+}
+
+/// Whether a volume with these labels is confirmed to need no backups.
+#[must_use]
+pub fn is_backup_waived(labels: &Labels) -> bool {
+    labels.get(NO_BACKUP_LABEL).is_some_and(|value| value == "true")
 }
 
 impl CopyKind {

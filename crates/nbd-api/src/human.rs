@@ -75,6 +75,15 @@ pub fn name(name: &str) -> String {
     if plain { shown } else { format!("\"{shown}\"") }
 }
 
+/// Joins up to five `names` of `count` things: `a`, `a and b`, `a, b and 3 more`.
+pub fn listed(names: &[String], count: u64) -> String {
+    let mut parts = Vec::from_iter(names.iter().take(5).cloned());
+    let more = count.saturating_sub(parts.len() as u64);
+    parts.extend((more > 0).then(|| format!("{more} more")));
+    let last = parts.pop().unwrap_or_default();
+    if parts.is_empty() { last } else { format!("{} and {last}", parts.join(", ")) }
+}
+
 /// Formats a count with its noun: `1 shard`, `2 shards`.
 pub fn counted(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })

@@ -13,7 +13,7 @@ use crate::id::from_hex;
 use crate::limits::format::VERSION;
 use crate::piece::Role;
 use crate::repository::{read_sealed, seal};
-use crate::{Backup, Id, LiveVolume, Repository, Result, Settings, VolumeId};
+use crate::{Backup, Id, LiveVolume, PruneOptions, Repository, Result, Settings, VolumeId};
 
 /// The volumes that had backups when a run looked, and that its cluster may have deleted since.
 #[derive(Debug)]
@@ -85,6 +85,42 @@ impl Census<'_> {
     /// Names deleted volumes that the cluster can undelete. Their backups do not expire.
     pub fn add_kept(&mut self, volumes: Vec<LiveVolume>) {
         self.kept.extend(volumes);
+    }
+
+    /// The names of those `volumes` that have lost the backups which `rules` see. Either the
+    /// volume's last backup is one of them, or it has none and its name had one.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn lapsed(
+        &self,
+        volumes: &[LiveVolume],
+        rules: &PruneOptions,
+    ) -> Result<BTreeSet<String>> {
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for (id, last) in &self.last_manifests {
+            let former = last.identity.iter().flat_map(|it| &it.former_names);
+            for name in former.chain([&last.volume]) {
+                by_name.entry(name).or_default().push((*id, last));
+            }
+        }
+        let mut lapsed = BTreeSet::new();
+        for volume in volumes {
+            let Some(named) = by_name.get(&volume.name) else { continue };
+            let has_made = named.iter().any(|(_, last)| volume.may_have_made(last));
+            let is_seen = |it: &Backup| it.volume == volume.name && rules.sees(it);
+            for (id, last) in named {
+                let has_lapsed = if has_made {
+                    volume.may_have_made(last) && is_seen(last)
+                } else {
+                    is_seen(last) || self.repository.list(*id).await?.backups.iter().any(is_seen)
+                };
+                if has_lapsed {
+                    lapsed.insert(volume.name.clone());
+                }
+            }
+        }
+        Ok(lapsed)
     }
 
     /// Records the volumes that are not among `all`. Writes nothing if that is known already.

@@ -46,8 +46,8 @@ pub(crate) fn obstacles(plan: &Plan) -> Vec<Obstacle> {
 
 /// All but the shard and the seconds, which differ a little between shards.
 fn comparable(obstacle: &PlanObstacle) -> Option<[Option<&String>; 3]> {
-    let PlanObstacle { node, reason, cause, seconds_left, .. } = obstacle;
-    let cause = Some(cause.as_ref()?).filter(|_| seconds_left.is_none());
+    let PlanObstacle { node, reason, cause, seconds_left, needs_operator, .. } = obstacle;
+    let cause = Some(cause.as_ref()?).filter(|_| seconds_left.is_none() || *needs_operator);
     Some([node.as_ref(), reason.as_ref(), cause])
 }
 
@@ -56,7 +56,8 @@ fn reworded(obstacle: &PlanObstacle, subject: &str) -> Option<String> {
     let (Some(node), Some(reason)) = (&obstacle.node, &obstacle.reason) else {
         return Some(format!("{subject} cannot change, because {cause}"));
     };
-    Some(match (reason == MoveReason::Repair.as_str(), obstacle.seconds_left) {
+    let wait = obstacle.seconds_left.filter(|_| !obstacle.needs_operator);
+    Some(match (reason == MoveReason::Repair.as_str(), wait) {
         (true, Some(left)) => {
             format!("the repair of {subject} waits {} for {node} to return", left.seconds())
         }

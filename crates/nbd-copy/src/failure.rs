@@ -30,6 +30,8 @@ pub enum FailureCause {
     RightLost,
     /// A single writer without a connection holds the volume. The message advises a fence.
     WriterHolds,
+    /// Another backup or prune has the lock of the volume in the repository.
+    Locked,
 }
 
 impl FailureCause {

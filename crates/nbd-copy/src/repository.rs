@@ -184,6 +184,7 @@ impl From<Error> for Failure {
             Error::WrongKey => NotAllowed,
             _ => Other,
         };
-        Self::new(kind, error.to_string())
+        let cause = matches!(error, Error::Locked { .. }).then_some(FailureCause::Locked);
+        Self::new(kind, error.to_string()).caused_by(cause)
     }
 }

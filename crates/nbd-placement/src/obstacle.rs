@@ -72,7 +72,10 @@ pub enum Blocker {
     ShardBusy,
     #[error("its replica on node {node} is silent or lags: start that node, or wait")]
     Degraded { node: NodeName },
-    #[error("the node may still return: start it, remove it, or wait {} s", left.as_secs().max(1))]
+    #[error(
+        "the node may still return, so the planner seeks no other yet: start it, or wait {} s",
+        left.as_secs().max(1)
+    )]
     MayReturn { left: Duration },
     #[error(
         "only the shard's leader misses the node: check its log, and its link to node {leader}"

@@ -572,7 +572,8 @@ impl Control for ControlService {
     ) -> Result<Response<v1::GetShardReply>, Status> {
         let subject = Subject::read();
         at_leader!(self, request, get_shard, subject, |leader, message, _shard| {
-            let mut reply = leader.shard(&self.parts.admin, self.parts.identity.level_max).await?;
+            let (admin, level_max) = (&self.parts.admin, self.parts.identity.level_max);
+            let mut reply = leader.shard(admin, level_max, message.of_jobs).await?;
             if !message.without_allocated {
                 reply.allocated = leader.allocated_total().await?;
             }

@@ -136,7 +136,7 @@ async fn update_usage(group: &GroupHandle) {
 async fn update_copy_ages(group: &GroupHandle) {
     let reader = group.reader().clone();
     let ages = match group.status().role == Role::Leader && reader.has_copied_volumes() {
-        true => spawn_blocking(move || copy_ages::of(&reader)).await.unwrap_or_default(),
+        true => spawn_blocking(move || copy_ages::of(&reader, None)).await.unwrap_or_default(),
         false => Vec::new(),
     };
     copy_ages::set_gauges(group.shard(), &ages);

@@ -11,6 +11,9 @@ pub(crate) const MIRROR_AGE_MAX: Duration = Duration::from_secs(3600);
 /// Volumes that a shard's status names for each kind of copy. The longest names then fit too.
 pub(crate) const COPIES_LISTED_MAX: usize = 100;
 
+/// Volumes that a shard's status names for each warning about copies.
+pub(crate) const LATEST_LISTED_MAX: usize = 10;
+
 /// The metrics in a diagnostics reply are cut here, so that the reply fits into one gRPC message.
 pub(crate) const METRICS_BYTES_MAX: usize = 2 << 20;
 

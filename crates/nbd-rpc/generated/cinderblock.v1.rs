@@ -3005,7 +3005,8 @@ pub struct EndFillRequest {
     pub now_ms: u64,
 }
 /// The volumes of a shard that have no whole content: unfinished ones, or standbys without a round.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+/// A volume does not count while its writer is attached.
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IncompleteVolumes {
     #[prost(enumeration = "FillKind", tag = "1")]
     pub kind: i32,
@@ -3014,6 +3015,16 @@ pub struct IncompleteVolumes {
     pub first: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
     pub count: u32,
+    /// The 10 that were changed last, latest first. Earlier releases send none.
+    #[prost(message, repeated, tag = "4")]
+    pub latest: ::prost::alloc::vec::Vec<IncompleteVolume>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IncompleteVolume {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub modified_ms: u64,
 }
 /// What fills a volume. The numbers match those in log records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3329,6 +3340,21 @@ pub struct CopyAges {
     /// A volume whose first copy is overdue.
     #[prost(string, optional, tag = "6")]
     pub lacking: ::core::option::Option<::prost::alloc::string::String>,
+    /// The 10 volumes that have become overdue last, latest first. Earlier releases send none.
+    #[prost(message, repeated, tag = "7")]
+    pub latest: ::prost::alloc::vec::Vec<OverdueCopy>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OverdueCopy {
+    /// The name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// When the copy became overdue.
+    #[prost(uint64, tag = "2")]
+    pub due_ms: u64,
+    /// The time of the last copy's content. Absent if the volume has never had one.
+    #[prost(uint64, optional, tag = "3")]
+    pub taken_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LastCopy {
@@ -4560,7 +4586,7 @@ pub struct VolumeActivity {
     #[prost(message, optional, tag = "20")]
     pub snapshots: ::core::option::Option<SnapshotUse>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetShardRequest {
     #[prost(message, optional, tag = "1")]
     pub target: ::core::option::Option<ShardTarget>,
@@ -4570,6 +4596,28 @@ pub struct GetShardRequest {
     /// The leader may leave `allocated` at 0. To count it, the leader visits all changed chunks.
     #[prost(bool, tag = "3")]
     pub without_allocated: bool,
+    /// `copies` counts the backups of these volumes as not overdue. Earlier releases ignore this.
+    #[prost(message, optional, tag = "4")]
+    pub of_jobs: ::core::option::Option<JobVolumes>,
+}
+/// The volumes about whose backups the cluster's jobs warn.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JobVolumes {
+    /// One element for each job.
+    #[prost(message, repeated, tag = "1")]
+    pub covered: ::prost::alloc::vec::Vec<LabelSet>,
+    /// The names of volumes that have left a job.
+    #[prost(string, repeated, tag = "2")]
+    pub left: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Selects the volumes that have all these labels.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LabelSet {
+    #[prost(map = "string, string", tag = "1")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetShardReply {

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use nbd_api::ClusterHealth;
+use nbd_api::{ClusterHealth, Plan};
+use nbd_health::cluster::CallError;
+use nbd_health::overview::placement::fetch_plan;
 use nbd_health::overview::{AccessView, Overview};
+use nbd_model::ObstacleKind;
 
 use super::{Background, jobs, notifications, repositories};
 use crate::service::sealing;
@@ -40,7 +43,24 @@ pub(crate) async fn survey(api: &Background, time: Duration) -> Overview {
     overview.access = access;
     api.removal.learn_from(&overview).await;
     overview.removed_from = api.removal.is_known().then(|| api.cluster.config().name().to_string());
+    overview.explain_plan();
+    if let Some(volumes) = jobs::watched(api) {
+        overview.defer_to_jobs(&api.cluster, volumes, time).await;
+    }
     overview
+}
+
+/// The plan. While it waits for a silent node, it has the advice of health.
+pub(crate) async fn plan(api: &Api) -> Result<Plan, CallError> {
+    let time = api.list_deadline();
+    let plan = fetch_plan(&api.cluster, time).await?;
+    if !plan.obstacles.iter().any(|it| it.kind.parse() == Ok(ObstacleKind::MayReturn)) {
+        return Ok(plan);
+    }
+    let (mut overview, access) = tokio::join!(Overview::of_all(&api.cluster, time), access(api));
+    (overview.plan, overview.access) = (Some(plan.clone()), access);
+    overview.explain_plan();
+    Ok(overview.plan.unwrap_or(plan))
 }
 
 async fn access(api: &Api) -> Option<AccessView> {

@@ -4,12 +4,15 @@
 //! - `schedule`: when a run is due.
 //! - `runner`: holds the lease of a job, and starts and ends its runs.
 //! - `pass`: tries each volume once; `volumes` lists them; `tally` counts the results.
+//! - `places`: limits the backups of a process; `left`: the volumes that have left a job.
 //! - `changes`: what callers ask for; `views` and `health`: what they see.
 
 mod changes;
 mod coverage;
 mod health;
+mod left;
 mod pass;
+mod places;
 mod record;
 mod runner;
 mod schedule;
@@ -19,30 +22,13 @@ mod tests;
 mod views;
 mod volumes;
 
-use tokio::sync::Semaphore;
-
-pub(crate) use self::changes::{add, cancel, record_departures, remove, request};
-pub(crate) use self::health::warnings;
+pub(crate) use self::changes::{add, cancel, remove, request};
+pub(crate) use self::health::{warnings, watched};
+pub(crate) use self::places::{State, place};
 use self::record::Jobs;
 pub(crate) use self::runner::run;
 pub(crate) use self::views::{list, operations};
 use crate::service::state::Api;
-
-/// The backups that a process makes at once, with about 90 MiB each. A job makes two, so one slow
-/// job cannot hold up the others.
-const BACKUPS_MAX: usize = 3;
-
-/// What the jobs of one process share.
-#[derive(Debug)]
-pub(crate) struct State {
-    backups: Semaphore,
-}
-
-impl Default for State {
-    fn default() -> Self {
-        Self { backups: Semaphore::new(BACKUPS_MAX) }
-    }
-}
 
 /// The names of the jobs that use a repository.
 pub(crate) fn using(api: &Api, repository: &str) -> Vec<String> {

@@ -118,6 +118,7 @@ async fn create(
     }
     fields.finish()?;
     api.check_new_name(name)?;
+    api.check_new_labels(labels.keys())?;
     // The nodes may have started after the last round of questions.
     let checked = api.cluster.shard_count_check().ask().await;
     checked.map_err(|error| ErrorResponse::unavailable(error.to_string()))?;

@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use super::input::{Body, Fields, Params, Segments};
 use super::location::with_location;
 use super::nodes::{self, unknown};
+use crate::background::health;
 use crate::limits::REPLACE_AFTER_SECONDS;
 use crate::service::operations::fetch_operation;
 use crate::service::problem::ErrorResponse;
@@ -47,7 +48,7 @@ pub(super) async fn plan(
     params: Params,
 ) -> Result<Json<Plan>, ErrorResponse> {
     params.none()?;
-    Ok(Json(fetch_plan(&api.cluster, api.list_deadline()).await?))
+    Ok(Json(health::plan(&api).await?))
 }
 
 /// Change the settings of the cluster

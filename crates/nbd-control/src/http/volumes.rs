@@ -21,7 +21,6 @@ use super::input::{Body, Fields, Params, Segments};
 use super::location::{percent_encode, with_location};
 use super::revocation::Revocation;
 use super::{claims, clones};
-use crate::background::jobs;
 use crate::limits::TRACED_MAX;
 use crate::service::events::name_beside;
 use crate::service::idempotency::IdempotencyKey;
@@ -97,6 +96,7 @@ pub(super) async fn create(
         bandwidth_limit,
     } = parse_create(fields)?;
     api.check_new_name(&name)?;
+    api.check_new_labels(labels.keys())?;
     let limits = LimitsChange { iops: iops_limit, bandwidth: bandwidth_limit };
     // The nodes may have started after the last round of questions.
     let checked = api.cluster.shard_count_check().ask().await;
@@ -248,7 +248,9 @@ pub(super) async fn update(
     let (shard, found) = find(&api, &name, deadline).await?;
     let before = found.volume.ok_or_else(|| incomplete(shard))?;
     let (volume, revocation) = (before.id, Revocation::new(rules, &before));
-    jobs::record_departures(&api, &volume_view(shard, before.clone()), &labels).await?;
+    let is_new =
+        |name, value: &Option<_>| value.is_some() && value.as_ref() != before.labels.get(name);
+    api.check_new_labels(labels.iter().filter(|it| is_new(it.0, it.1)).map(|(name, _)| name))?;
     // The newest feature comes first, so that a shard that is too old for it changes nothing.
     let mut changed = None;
     if !limits.is_empty() {

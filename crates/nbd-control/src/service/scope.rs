@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use nbd_access::{Principal, Project};
+use nbd_api::copies::NO_BACKUP_LABEL;
 use nbd_api::{ProblemReason, ProblemType};
 use nbd_health::cluster::{CallError, Conflict};
 
@@ -43,6 +44,20 @@ impl Scope {
             Some(project) if !self.caller.manages(name) => {
                 let example = format!("{project}/{}", name.rsplit('/').next().unwrap_or(name));
                 let advice = format!("begin the volume's name with {project}/, as in {example:?}");
+                Err(restricted(project, &advice))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses to set a label that would end a warning for the admins of the cluster.
+    pub(crate) fn check_new_labels<'a>(
+        &self,
+        mut names: impl Iterator<Item = &'a String>,
+    ) -> Result<(), ErrorResponse> {
+        match &self.caller.project {
+            Some(project) if names.any(|name| name == NO_BACKUP_LABEL) => {
+                let advice = format!("ask an admin of the cluster to set {NO_BACKUP_LABEL}");
                 Err(restricted(project, &advice))
             }
             _ => Ok(()),

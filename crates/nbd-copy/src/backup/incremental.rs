@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use nbd_api::copies::NO_BACKUP_LABEL;
 use nbd_api::{CopyKind, LAST_BACKUP_LABEL, Labels, UpdateVolume, Volume, VolumeSettings};
 use nbd_api_client::{RETRY_DELAY, requests};
 use nbd_backup::store::StoreErrorKind;
@@ -19,8 +20,8 @@ use super::{JobRules, Selected, Selection, WhyUnfit, selected, skip, why_incompl
 use crate::backup_image::BackupImage;
 use crate::endpoint::Endpoint;
 use crate::engine::lock;
-use crate::failure::Failure;
 use crate::failure::FailureKind::{NotAllowed, NotFound, Other, Unavailable};
+use crate::failure::{Failure, FailureCause};
 use crate::human;
 use crate::managed::ManagedCluster;
 use crate::repository::{as_successor, follow, prune};
@@ -55,6 +56,8 @@ pub(super) struct Run<'a> {
     /// One for each volume with a new backup.
     pub(super) reports: Vec<BackupReport>,
     pub(super) failed: FailedVolumes,
+    /// The volumes that have left the job, once the deletions are recorded.
+    pub(super) left: Option<Vec<Volume>>,
 }
 
 pub(super) async fn run(
@@ -86,7 +89,7 @@ pub(super) async fn run(
             cluster.add_failure(&mut run.failed, &name, failure, Some(repository)).await?;
         }
     }
-    let recorded = run.record_deletions().await;
+    let recorded = run.record_deletions(&|_| false).await;
     let result = run.failed.check("remove the cause, and repeat the command");
     Ok(Outcome {
         done: run.reports,
@@ -143,8 +146,8 @@ impl<'a> Shared<'a> {
         selection: &'b Selection,
         cluster: &'b ManagedCluster,
     ) -> Run<'b> {
-        let (all, reports, failed) = Default::default();
-        Run { shared: self, selection, cluster, repository: self.repository, all, reports, failed }
+        let ((all, reports, failed, left), repository) = (Default::default(), self.repository);
+        Run { shared: self, selection, cluster, repository, all, reports, failed, left }
     }
 
     pub(super) fn why_unfit(&self) -> WhyUnfit {
@@ -267,7 +270,7 @@ impl Run<'_> {
             && shared.all.get().is_none()
             && let Some(all) = self.list_all().await?
         {
-            shared.all.get_or_init(|| all);
+            shared.all.get_or_init(|| self.as_live(&all));
         }
         self.all = shared.all.get().map(Vec::as_slice);
         let home = shared.homes.find(&live, &source.list().await?, self.all).await?;
@@ -347,10 +350,13 @@ impl Run<'_> {
     }
 
     /// All volumes of the cluster, unless a shard does not answer.
-    async fn list_all(&self) -> Result<Option<Vec<LiveVolume>>, Failure> {
+    async fn list_all(&self) -> Result<Option<Vec<Volume>>, Failure> {
         let page = self.cluster.collect(requests::volumes()).await?;
-        let all = page.items.iter().map(|volume| live(volume, self.repository.id()));
-        Ok(page.missing_shards.is_empty().then(|| all.collect()))
+        Ok(page.missing_shards.is_empty().then_some(page.items))
+    }
+
+    fn as_live(&self, volumes: &[Volume]) -> Vec<LiveVolume> {
+        volumes.iter().map(|volume| live(volume, self.repository.id())).collect()
     }
 
     /// The volumes that can be undeleted, unless a shard does not answer.
@@ -364,8 +370,12 @@ impl Run<'_> {
         Ok(page.missing_shards.is_empty().then(|| kept.collect()))
     }
 
-    /// Records which volumes are gone, and lets their backups expire on request.
-    pub(super) async fn record_deletions(&mut self) -> Result<(), Failure> {
+    /// Records which volumes are gone, and lets their backups expire on request. They stay while
+    /// their name belongs to a volume that has left the job, and `is_uncovered`.
+    pub(super) async fn record_deletions(
+        &mut self,
+        is_uncovered: &(dyn Fn(&Volume) -> bool + Sync),
+    ) -> Result<(), Failure> {
         let shared = self.shared;
         // Clusters without an ID cannot be told apart.
         if !self.selection.names.is_empty() || shared.cluster_id.is_empty() {
@@ -375,15 +385,24 @@ impl Run<'_> {
         let recorded = async {
             let mut census = repository.census(&shared.cluster_id).await?;
             // A volume that is deleted or undeleted meanwhile must be in one of the lists.
-            let Some(before) = self.list_kept().await? else { return Ok(Vec::new()) };
-            let Some(all) = self.list_all().await? else { return Ok(Vec::new()) };
-            let Some(after) = self.list_kept().await? else { return Ok(Vec::new()) };
+            let Some(before) = self.list_kept().await? else { return Ok(None) };
+            let Some(mut volumes) = self.list_all().await? else { return Ok(None) };
+            let Some(after) = self.list_kept().await? else { return Ok(None) };
             census.add_kept([before, after].concat());
-            Ok::<_, Failure>(census.record(&all).await?)
+            let all = self.as_live(&volumes);
+            volumes.retain(is_uncovered);
+            let own = shared.for_own_backups(PruneOptions::default(), &Labels::new());
+            let lapsed = census.lapsed(&self.as_live(&volumes), &own).await?;
+            volumes.retain(|volume| lapsed.contains(&volume.name));
+            let mut deleted = census.record(&all).await?;
+            deleted.retain(|(_, name, _)| !lapsed.contains(name));
+            Ok::<_, Failure>(Some((deleted, volumes)))
         };
-        let deleted = recorded.await.map_err(|failure| {
+        let recorded = recorded.await.map_err(|failure| {
             failure.note("the backups are complete; only the record of deleted volumes has failed")
         })?;
+        let Some((deleted, left)) = recorded else { return Ok(()) };
+        self.left = Some(left);
         let Some(time) = shared.keep.and_then(|keep| keep.keep_deleted) else { return Ok(()) };
         let rules = PruneOptions { keep_deleted: Some(time), ..PruneOptions::default() };
         // Another timer or unknown job, with another time, may be in charge of the other volumes.
@@ -397,7 +416,9 @@ impl Run<'_> {
             let options = shared.for_own_backups(rules.clone(), &settings.labels);
             let state = self.state_directory();
             let pruned = prune(repository, directory, &name, &options, state, progress).await;
-            if let Err(failure) = pruned {
+            // The job's next run deletes what is locked now.
+            let waits = |it: &Failure| is_named && it.cause() == Some(FailureCause::Locked);
+            if let Some(failure) = pruned.err().filter(|it| !waits(it)) {
                 self.failed.add(&name, failure, progress)?;
             }
         }
@@ -482,6 +503,10 @@ impl Run<'_> {
         let mut update = UpdateVolume::default();
         if !backup.chosen || live.last_backup < Some(time) {
             update.labels.insert(LAST_BACKUP_LABEL.to_owned(), Some(format!("{time:.0}")));
+        }
+        if volume.labels.contains_key(NO_BACKUP_LABEL) {
+            // The volume has backups again, so their next end must be noticed.
+            update.labels.insert(NO_BACKUP_LABEL.to_owned(), None);
         }
         let age_label = CopyKind::Backup.max_age_label();
         let age = self.shared.job.and_then(|job| job.max_age.clone());

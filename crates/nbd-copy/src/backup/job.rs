@@ -138,13 +138,21 @@ impl<'a> JobBackups<'a> {
     }
 
     /// Records which volumes are gone, and lets their backups expire if the rules say so.
-    pub fn record_deletions<'b>(&'b self, cluster: &'b ManagedCluster) -> Call<'b, ()> {
+    ///
+    /// Also returns the volumes that have left the job, unless a shard is silent. Each of them
+    /// `is_uncovered`, and has a name that the job has backed up. These backups do not expire.
+    pub fn record_deletions<'b>(
+        &'b self,
+        is_uncovered: &'b (dyn Fn(&Volume) -> bool + Sync),
+        cluster: &'b ManagedCluster,
+    ) -> Call<'b, (Option<Vec<Volume>>, Result<(), Failure>)> {
         cluster.progress.call(async move {
             let labels = Vec::from_iter(self.labels.clone());
             let selection = Selection { names: Vec::new(), labels };
             let mut run = self.shared.run(&selection, cluster);
-            run.record_deletions().await?;
-            run.failed.check("cannot delete the expired backups of deleted volumes")
+            let recorded = run.record_deletions(is_uncovered).await;
+            let pruned = run.failed.check("cannot delete the expired backups of deleted volumes");
+            Ok((run.left, recorded.and(pruned)))
         })
     }
 }

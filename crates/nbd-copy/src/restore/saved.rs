@@ -165,6 +165,7 @@ impl Options {
 pub(super) fn is_copy_record(label: &str) -> bool {
     [LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, RESTORED_LABEL, STANDBY_OF_LABEL].contains(&label)
         || label == RESTORE_PROGRESS_LABEL
+        || label == nbd_api::copies::NO_BACKUP_LABEL
         || label.starts_with(MIRROR_LABEL) && label != CopyKind::Mirror.max_age_label()
 }
 

@@ -46,7 +46,8 @@ impl Overview {
         }
     }
 
-    /// The new data for which all copies have space. A node that does not answer has none.
+    /// The new data for which all copies have space. Writes go on without a silent node, so
+    /// it counts like the fullest one that answers.
     fn free_bytes(&self) -> u64 {
         let voters = |(_, reply)| members(reply).filter(|member| member.voter).count();
         let wanted = self.shards.keys().map(|shard| self.wanted_voters(*shard));
@@ -66,9 +67,12 @@ impl Overview {
             };
             others.filter(|(_, it)| own.disk_id != 0 && is_same(it)).count().max(1) as u64
         };
+        let free_of = |reply: &v1::GetNodeReply| reply.writable_bytes / sharing(reply);
+        let answers = self.reports().filter(|(name, _)| may_get_data(name));
+        let least = answers.map(|(_, reply)| free_of(reply)).min().unwrap_or(0);
         let (mut nodes, mut zones) = (Vec::new(), BTreeMap::<_, u64>::new());
         for (name, node) in self.nodes.iter().filter(|(name, _)| may_get_data(name)) {
-            let free = node.answer.as_ref().map_or(0, |it| it.writable_bytes / sharing(it));
+            let free = node.answer.as_ref().map_or(least, free_of);
             let zone = zones.entry(self.map_node(name).map(|it| &it.zone)).or_default();
             *zone = zone.saturating_add(free);
             nodes.push(free);

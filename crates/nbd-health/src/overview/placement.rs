@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nbd_api::{ClusterSettings, Placement, Plan, PlanObstacle, PlannedAction};
-use nbd_model::{ClusterMap, MapNode, NodeName, ShardId, Term};
+use nbd_model::{ClusterMap, MapNode, NodeName, ObstacleKind, ShardId, Term};
 use nbd_rpc::v1;
 use nbd_rpc::v1::planned_action::Kind;
 
@@ -73,9 +73,10 @@ impl Overview {
         self.map.as_ref()?.nodes.get(&name.parse::<NodeName>().ok()?)
     }
 
-    /// The obstacles that waiting does not remove.
+    /// The obstacles that waiting does not remove. The advice of a shard covers its silent nodes.
     pub fn blockers(&self) -> impl Iterator<Item = &PlanObstacle> {
-        self.plan.iter().flat_map(|plan| &plan.obstacles).filter(|it| it.needs_operator)
+        let all = self.plan.iter().flat_map(|plan| &plan.obstacles);
+        all.filter(|it| it.needs_operator && it.kind.parse() != Ok(ObstacleKind::MayReturn))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use nbd_api::{Member, PlannedAction, RepairState, ShardCopies};
 use nbd_model::cluster_map::REPLACE_CORDONED_AFTER;
-use nbd_model::{MoveReason, Placement, ShardId};
+use nbd_model::{MoveReason, ObstacleKind, Placement, ShardId};
 use nbd_service::HumanDuration;
 
 use super::Overview;
@@ -44,6 +44,27 @@ impl Overview {
     pub(super) fn repair_in_seconds(&self, shard: ShardId) -> Option<u64> {
         let obstacles = self.plan.iter().flat_map(|plan| &plan.obstacles);
         obstacles.filter(|it| it.shard == Some(shard.0)).filter_map(|it| it.seconds_left).min()
+    }
+
+    /// Gives the plan the advice of health where a repair needs a machine. The planner finds that
+    /// out only after its wait.
+    pub fn explain_plan(&mut self) {
+        let Some(mut plan) = self.plan.clone() else { return };
+        for obstacle in &mut plan.obstacles {
+            if obstacle.kind.parse() == Ok(ObstacleKind::MayReturn)
+                && let (Some(shard), Some(node)) = (obstacle.shard.map(ShardId), &obstacle.node)
+                && let Some(Ok(view)) = self.shard(shard)
+                && self.repair(shard, &view.members) == Some(RepairState::NeedsMachine)
+            {
+                let remedy = self.remedy_for_loss(shard, &view.members, &self.down_nodes(shard));
+                let cause = format!("no other node can take over: start {node}, or {remedy}");
+                let reason = MoveReason::Repair.as_str();
+                obstacle.message =
+                    format!("shard {shard} cannot leave node {node} ({reason}), because {cause}");
+                (obstacle.cause, obstacle.needs_operator) = (Some(cause), true);
+            }
+        }
+        self.plan = Some(plan);
     }
 
     /// What helps if the nodes that are `down` do not return.

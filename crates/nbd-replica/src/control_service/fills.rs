@@ -1,5 +1,6 @@
 //! Executes the calls about standbys and unfinished volumes at the shard's leader.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use nbd_model::command::{BeginFill, EndFill};
@@ -12,6 +13,7 @@ use tracing::info;
 use super::clones::chain_too_long;
 use super::leader::{ControlLeader, count, encode_error, refused, run_error, unexpected};
 use super::{check, wire};
+use crate::limits::LATEST_LISTED_MAX;
 
 /// The refusal of a call that a fill does not allow.
 pub(super) fn not_whole(rejection: Rejection) -> Status {
@@ -139,15 +141,25 @@ impl ControlLeader<'_> {
         }
     }
 
-    /// The unfinished volumes, and the standbys that have no complete round.
+    /// The unfinished volumes and the standbys without a complete round, unless they are written.
     pub(super) fn incomplete_volumes(&self) -> Vec<v1::IncompleteVolumes> {
-        let mut by_kind = BTreeMap::new();
-        for volume in self.reader().filled_volumes() {
+        let (mut by_kind, mut volumes) = (BTreeMap::new(), self.reader().filled_volumes());
+        if !volumes.is_empty() {
+            let attached = self.shard.attached.by_volume();
+            volumes.retain(|volume| !attached.contains_key(&volume.id));
+        }
+        for volume in volumes {
             if let Some(fill) = volume.fill.filter(|it| !it.is_standby() || it.snapshot.is_none()) {
-                let (kind, first) = (fill.kind as i32, volume.name.to_string());
-                let none = v1::IncompleteVolumes { kind, first, count: 0 };
-                by_kind.entry(kind).or_insert(none).count += 1;
+                let (kind, name) = (fill.kind as i32, volume.name.to_string());
+                let none = v1::IncompleteVolumes { kind, first: name.clone(), ..<_>::default() };
+                let all = by_kind.entry(kind).or_insert(none);
+                all.count += 1;
+                all.latest.push(v1::IncompleteVolume { name, modified_ms: volume.modified_ms });
             }
+        }
+        for all in by_kind.values_mut() {
+            all.latest.sort_by_key(|volume| Reverse(volume.modified_ms));
+            all.latest.truncate(LATEST_LISTED_MAX);
         }
         by_kind.into_values().collect()
     }

@@ -562,11 +562,12 @@ impl ControlLeader<'_> {
         &self,
         admin: &AdminService,
         level_max: FormatLevel,
+        of_jobs: Option<v1::JobVolumes>,
     ) -> Result<v1::GetShardReply, Status> {
         let members = admin.members_of(&self.shard.group).await?;
         let reader = self.reader();
         let copies = match reader.has_copied_volumes() {
-            true => self.read_blocking(copy_ages::of).await,
+            true => self.read_blocking(move |it| copy_ages::of(it, of_jobs.as_ref())).await,
             false => Vec::new(),
         };
         let cordoned = reader.cordoned().iter().map(ToString::to_string).collect();

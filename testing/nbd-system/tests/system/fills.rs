@@ -5,7 +5,7 @@ mod long;
 mod restore;
 
 use nbd_proto::constants::option_reply::ERR_PLATFORM;
-use nbd_testkit::{ClientError, noise};
+use nbd_testkit::{ClientError, noise, wait_until};
 use serde_json::Value;
 
 use crate::mirror::site::{CHUNK, Site};
@@ -58,15 +58,21 @@ impl Site {
         self.gate.pause_reply(&mut command, "/fill ").unwrap()
     }
 
-    /// Checks that all clients of `db` are told to wait, and that operators see why.
+    /// Checks that `db` is closed, and that health warns because nobody writes it.
     #[track_caller]
     fn assert_unfinished(&self) {
+        self.assert_closed();
+        wait_until("the warning", || self.warnings() == ["volume_unfinished"]);
+    }
+
+    /// Checks that all clients of `db` are told to wait, and that operators see why.
+    #[track_caller]
+    fn assert_closed(&self) {
         for export in ["db", "db@ro", "db@single", &format!("db@single:{}", "1".repeat(32))] {
             let refusal = self.cluster.front().connect(export).unwrap_err();
             let is_temporary = matches!(refusal, ClientError::Refused { error: ERR_PLATFORM, .. });
             assert!(is_temporary && refusal.to_string().contains("has not finished"), "{refusal}");
         }
-        assert_eq!(self.warnings(), ["volume_unfinished"]);
         self.run("volume list", 0, "unfinished");
     }
 }

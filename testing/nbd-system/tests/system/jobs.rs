@@ -8,3 +8,4 @@ mod projects;
 mod retention;
 mod support;
 mod together;
+mod warnings;

@@ -1,15 +1,13 @@
 //! The changes that callers make. They only write the record, which the runner follows.
 
-use std::collections::BTreeMap;
-
 use jiff::Timestamp;
+use nbd_api::Operation;
 use nbd_api::job::{Job, JobSettings};
-use nbd_api::{FillKind, Operation, Volume};
 use nbd_model::EventKind;
 use nbd_model::limits::SNAPSHOT_VOLUMES_MAX;
 use nbd_rpc::v1::Event;
 
-use super::record::{Jobs, RunState, StoredJob, check};
+use super::record::{Jobs, RunState, check};
 use super::{views, volumes};
 use crate::background::repositories;
 use crate::service::problem::ErrorResponse;
@@ -78,35 +76,4 @@ pub(crate) async fn cancel(api: &Scope, id: &str) -> Result<(), ErrorResponse> {
         return Ok(());
     }
     Err(ErrorResponse::conflict("the operation cannot be cancelled: the run has ended"))
-}
-
-/// Raises a warning for each job that `volume` leaves by these changes of labels. Only an admin of
-/// the cluster who changes them by hand is taken to intend that.
-pub(crate) async fn record_departures(
-    api: &Scope,
-    volume: &Volume,
-    changes: &BTreeMap<String, Option<String>>,
-) -> Result<(), ErrorResponse> {
-    let now = Timestamp::now();
-    let is_news = |job: &StoredJob| {
-        let wanted = || job.settings.labels.iter();
-        let is_covered = wanted().all(|(name, it)| volume.labels.get(name) == Some(it));
-        let stays =
-            wanted().all(|(name, it)| changes.get(name).is_none_or(|new| new.as_ref() == Some(it)));
-        // A project must not be able to keep shard 0 busy.
-        let last = job.departure.as_ref().map(|(left, _)| now.duration_since(*left));
-        is_covered && !stays && last.is_none_or(|age| age.as_hours() != 0)
-    };
-    let is_restore = volume.fill.as_ref().is_some_and(|fill| fill.kind == FillKind::Restore);
-    let is_intended = api.caller.project.is_none() && !is_restore;
-    if is_intended || !api.stored::<Jobs>().jobs.iter().any(is_news) {
-        return Ok(());
-    }
-    let recorded = api.change_stored(|stored: &mut Jobs| {
-        for job in stored.jobs.iter_mut().filter(|job| is_news(job)) {
-            job.departure = Some((now, volumes::short_name(volume)));
-        }
-        Ok(())
-    });
-    recorded.await
 }

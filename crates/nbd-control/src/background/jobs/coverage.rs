@@ -14,8 +14,11 @@ const LISTED_MAX: usize = 4;
 pub(super) struct Coverage {
     /// The volumes that have waited longest, and since when. The oldest is first.
     behind: Vec<(Key, Timestamp)>,
-    /// The name of the first of them.
-    pub(super) first: Option<String>,
+    /// The volume that a warning names: the last one to become overdue, or else the next one.
+    #[serde(rename = "first")]
+    pub(super) named: Option<String>,
+    /// The number of volumes that were overdue after the last pass.
+    pub(super) overdue: u64,
     /// No other volume has waited since an earlier time.
     others: Timestamp,
 }
@@ -35,17 +38,20 @@ impl Coverage {
         self.behind.iter().find(|(it, _)| *it == wanted).map(|(_, since)| *since)
     }
 
-    /// The state after a run that has backed up all volumes but the `missed` ones.
-    pub(super) fn after(&self, missed: &[Volume], ended: Timestamp) -> Self {
+    /// The state after a run that has backed up all volumes but the `missed` ones. Those are
+    /// overdue that have waited since before `limit`.
+    pub(super) fn after(&self, missed: &[Volume], ended: Timestamp, limit: Timestamp) -> Self {
         let since = |volume: &Volume| {
             let unlisted = self.others.max(volume.created.unwrap_or_default());
             self.behind_since(volume).unwrap_or(unlisted).min(ended)
         };
         let mut all = Vec::from_iter(missed.iter().map(|volume| (since(volume), volume)));
         all.sort_by_key(|(since, volume)| (*since, key(volume)));
+        let overdue = all.partition_point(|(since, _)| *since < limit);
         Self {
             behind: all.iter().take(LISTED_MAX).map(|(since, it)| (key(it), *since)).collect(),
-            first: all.first().map(|(_, volume)| short_name(volume)),
+            named: all.get(overdue.saturating_sub(1)).map(|(_, volume)| short_name(volume)),
+            overdue: overdue as u64,
             others: all.get(LISTED_MAX).map_or(ended, |(since, _)| *since),
         }
     }

@@ -1,8 +1,12 @@
 //! The warnings about jobs. They come from the record and the time, so they need no runner.
 
 use jiff::{SignedDuration, Timestamp};
-use nbd_api::{HealthWarning, WarningKind};
+use nbd_api::copies::NO_BACKUP_LABEL;
+use nbd_api::text::shell_word;
+use nbd_api::{HealthWarning, WarningKind, human};
+use nbd_rpc::v1;
 
+use super::left::Left;
 use super::record::{Jobs, StoredJob};
 use super::views::summary;
 use crate::service::state::Api;
@@ -14,48 +18,84 @@ pub(crate) fn warnings(api: &Api) -> Vec<HealthWarning> {
     api.stored::<Jobs>().jobs.iter().flat_map(|job| of_job(job, Timestamp::now())).collect()
 }
 
+/// The volumes about whose backups the jobs warn. `None` if there is no job.
+pub(crate) fn watched(api: &Api) -> Option<v1::JobVolumes> {
+    let mut volumes = v1::JobVolumes::default();
+    for job in &api.stored::<Jobs>().jobs {
+        let labels = job.settings.labels.clone().into_iter().collect();
+        volumes.covered.push(v1::LabelSet { labels });
+        volumes.left.extend_from_slice(&job.left.names);
+    }
+    (!volumes.covered.is_empty()).then_some(volumes)
+}
+
 pub(super) fn of_job(job: &StoredJob, now: Timestamp) -> Vec<HealthWarning> {
-    let (name, mut all) = (job.name(), Vec::new());
-    let mut warn = |kind, message: String, advice: &str| {
-        all.push(HealthWarning::new(kind, message, advice).of_peer(name));
-    };
+    let all = [failing(job), overdue(job, now), damaged(job, now), left(job)];
+    all.into_iter().flatten().map(|warning| warning.of_peer(job.name())).collect()
+}
+
+fn failing(job: &StoredJob) -> Option<HealthWarning> {
+    let name = job.name();
     if job.matches_nothing {
         let message = format!("the labels of job {name} match no volume, so it backs up nothing");
         let advice = "compare `nbdctl job list` with `nbdctl volume list`";
-        warn(WarningKind::JobMatchesNothing, message, advice);
-    } else if let Some((_, run)) = job.last.as_ref().filter(|(_, run)| run.error.is_some()) {
-        let advice = format!("remove the cause, and run `nbdctl job run {name} --wait`");
-        warn(WarningKind::JobFailing, summary(name, run), &advice);
+        return Some(HealthWarning::new(WarningKind::JobMatchesNothing, message, advice));
     }
-    if job.is_overdue(now) {
-        let since = job.coverage.since();
-        let what = match &job.coverage.first {
-            Some(volume) => format!("volume {volume}"),
-            None => "all its volumes".to_owned(),
-        };
-        let message =
-            format!("job {name} is overdue: it has not backed up {what} since {since:.0}");
-        let advice = "`nbdctl job list` shows whether it runs or fails. A volume gets no backup \
-                      while its import, copy or restore is unfinished";
-        warn(WarningKind::JobOverdue, message, advice);
+    let (_, run) = job.last.as_ref().filter(|(_, run)| run.error.is_some() && !job.waits)?;
+    let advice = format!("remove the cause, and run `nbdctl job run {name} --wait`");
+    let warning = HealthWarning::new(WarningKind::JobFailing, summary(name, run), advice);
+    Some(match &job.failing {
+        Some(volume) => warning.of_volumes(vec![volume.clone()], run.failed),
+        None => warning,
+    })
+}
+
+fn overdue(job: &StoredJob, now: Timestamp) -> Option<HealthWarning> {
+    if !job.is_overdue(now) {
+        return None;
     }
-    if let Some((found, volume)) = &job.damage
-        && now.duration_since(*found).abs() < INCIDENT_SHOWN
-    {
-        let advice = "the data was stored again; `nbdctl repo check` shows the affected backups";
-        warn(WarningKind::BackupDamaged, damage(job, volume), advice);
-    }
-    if let Some((left, volume)) = &job.departure
-        && now.duration_since(*left).abs() < INCIDENT_SHOWN
-    {
-        let message = format!(
-            "a project or a restore has taken volume {volume} out of the backup job {name}"
-        );
-        let advice = "if it needs backups, set its label again. `nbdctl events` shows all changes \
-                      of labels. This warning ends after a day";
-        warn(WarningKind::VolumeLeftJob, message, advice);
-    }
-    all
+    // If no run has ended since, the volumes that the last one has saved are overdue too.
+    let last = job.last.as_ref().map(|(_, run)| run);
+    let stale = last.filter(|run| now.duration_since(run.ended).abs() > job.patience());
+    let saved = stale.map_or(0, |run| run.succeeded);
+    let names = Vec::from_iter(job.coverage.named.clone().filter(|_| saved == 0));
+    let count = job.coverage.overdue.max(names.len() as u64) + saved;
+    let what = match names.is_empty() {
+        true => "all its volumes".to_owned(),
+        false => format!("volume {}", human::listed(&names, count)),
+    };
+    let (name, since) = (job.name(), job.coverage.since());
+    let message = format!("job {name} is overdue: it has not backed up {what} since {since:.0}");
+    let advice = "`nbdctl job list` shows whether it runs or fails. A volume gets no backup while \
+                  its import, copy or restore is unfinished, or while another backup of it runs";
+    let warning = HealthWarning::new(WarningKind::JobOverdue, message, advice);
+    Some(if count > 0 { warning.of_volumes(names, count) } else { warning })
+}
+
+fn damaged(job: &StoredJob, now: Timestamp) -> Option<HealthWarning> {
+    let (found, volume) = job.damage.as_ref()?;
+    let advice = "the data was stored again; `nbdctl repo check` shows the affected backups";
+    let warning = HealthWarning::new(WarningKind::BackupDamaged, damage(job, volume), advice);
+    (now.duration_since(*found).abs() < INCIDENT_SHOWN).then_some(warning)
+}
+
+fn left(job: &StoredJob) -> Option<HealthWarning> {
+    let (name, Left { count, names }) = (job.name(), &job.left);
+    let (first, all) = match names.first() {
+        Some(first) => (first.as_str(), format!("volume {}", human::listed(names, *count))),
+        None if *count > 0 => ("VOLUME", human::counted(*count, "volume")),
+        None => return None,
+    };
+    let message = format!("no job covers {all}, whose name job {name} has backed up");
+    let labels = job.settings.labels.iter().map(|(name, it)| shell_word(&format!("{name}={it}")));
+    let (labels, label) =
+        (Vec::from_iter(labels).join(" "), format!("nbdctl volume label {first}"));
+    let advice = format!(
+        "run `{label} {labels}`. If it needs no backups, run `{label} {NO_BACKUP_LABEL}=true`"
+    );
+    let warning = HealthWarning::new(WarningKind::VolumeLeftJob, message, advice);
+    // A job without labels covers all volumes. Its record is only behind.
+    (!labels.is_empty()).then(|| warning.of_volumes(names.clone(), *count))
 }
 
 pub(super) fn damage(job: &StoredJob, volume: &str) -> String {

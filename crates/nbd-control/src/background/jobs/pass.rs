@@ -7,22 +7,25 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use nbd_access::Principal;
 use nbd_api::Volume;
 use nbd_backup::Downloads;
 use nbd_copy::backup::{Attempt, JobBackups};
 use nbd_copy::{
-    Call, Failure, FailureKind, ManagedCluster, Progress, RateLimit, check_complete, human,
+    Call, Failure, FailureCause, FailureKind, ManagedCluster, Progress, RateLimit, check_complete,
+    human,
 };
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::record::{Outcome, StoredJob};
+use super::left::{Left, is_uncovered};
+use super::record::{Jobs, Outcome, RunState, StoredJob};
 use super::schedule::period;
 use super::tally::Tally;
-use super::topic;
-use super::volumes::{Covered, covered, key, short_name};
+use super::volumes::{Covered, Key, covered, key, short_name};
+use super::{place, topic};
 use crate::background::copies::{self, Connection};
 use crate::background::{Background, repositories};
 use crate::metrics;
@@ -33,6 +36,13 @@ const ELECTION_WAIT: Duration = Duration::from_secs(20);
 
 /// Another job or a timer may have the lock of a volume, which mostly ends within seconds.
 const CONFLICT_RETRIES: u32 = 3;
+
+/// The pause before locked volumes are tried again. It doubles each time.
+const LOCK_PAUSE_MIN: Duration = Duration::from_secs(1);
+const LOCK_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// A cancelled step may save its work for this long. On a share that hangs, it would never end.
+const CANCEL_GRACE: Duration = Duration::from_mins(1);
 
 /// A step may go without progress for this long, plus a time that grows with its volume.
 const STALL_MIN: Duration = Duration::from_mins(15);
@@ -60,8 +70,23 @@ struct Queue {
     waiting: VecDeque<Volume>,
     /// The volumes that were deleted or renamed, which is no failure.
     gone: u64,
+    /// The volumes whose lock another backup has. They are tried again after all others.
+    locked: Vec<Volume>,
+    /// Why a group must wait for an unfinished volume.
+    unfinished: Option<String>,
+    /// A failure that is not that of one volume.
     error: Option<String>,
+    /// The volume that has begun to fail last, because the others are no news.
+    failing: Option<Failing>,
     has_outage: bool,
+    left: Option<Left>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Failing {
+    order: (Timestamp, Key),
+    volume: String,
+    error: String,
 }
 
 /// The way to the cluster.
@@ -99,18 +124,30 @@ impl Pass {
         let matches_nothing = is_complete && listed == 0 && !self.job.settings.labels.is_empty();
         volumes.retain(|volume| !tally.has(key(volume)));
         let unsaved = volumes.iter().filter(|volume| volume.fill.is_none()).count() as u64;
+        let failing = queue.failing.filter(|_| queue.error.is_none());
+        let (failing, its_error) = failing.map(|it| (it.volume, it.error)).unzip();
         let errors = [
             queue.error,
+            its_error,
             ended.as_ref().err().map(detail),
             check_complete(&missing_shards).err().map(message),
             tally.prune_error.clone(),
             matches_nothing.then(|| "no volume has the job's labels".to_owned()),
         ];
+        let error = errors.into_iter().flatten().next();
+        let locked = self.locked(&queue.locked).map(|what| {
+            format!("another backup or a prune has the lock of {what}; the job tries again")
+        });
+        let delay = queue.unfinished.or(locked).filter(|_| error.is_none());
+        let excused = queue.gone + if delay.is_some() { 0 } else { queue.locked.len() as u64 };
         Outcome {
             succeeded: (listed - volumes.len()) as u64,
-            failed: unsaved.saturating_sub(queue.gone),
+            failed: unsaved.saturating_sub(excused),
             uploaded_bytes: tally.note.uploaded_bytes,
-            error: errors.into_iter().flatten().next(),
+            waits: delay.is_some(),
+            error: error.or(delay),
+            failing,
+            left: queue.left,
             has_outage: queue.has_outage,
             missed: is_complete.then_some(volumes),
             matches_nothing,
@@ -165,28 +202,73 @@ impl Pass {
         let (cluster, progress) = source.cluster();
         let begin = JobBackups::begin(&repository, &rules, &cluster);
         let backups = self.watch(begin, &progress, &[]).await?;
-        if settings.together {
-            self.work_together(queue, &backups, &source).await;
-        } else {
-            tokio::join!(self.work(queue, &backups, &source), self.work(queue, &backups, &source));
+        let mut pause = LOCK_PAUSE_MIN;
+        loop {
+            if settings.together {
+                self.work_together(queue, &backups, &source).await;
+            } else {
+                let work = || self.work(queue, &backups, &source);
+                tokio::join!(work(), work());
+            }
+            if !self.wait_for_locks(queue, pause).await {
+                break;
+            }
+            pause = (pause * 2).min(LOCK_PAUSE_MAX);
         }
         let has_outage = queue.lock().has_outage;
         if !has_recorded && !has_outage {
-            self.watch(backups.record_deletions(&cluster), &progress, &[]).await?;
+            let jobs = api.stored::<Jobs>();
+            let is_uncovered = |volume: &Volume| is_uncovered(&jobs, volume);
+            let record = backups.record_deletions(&is_uncovered, &cluster);
+            let (left, recorded) = self.watch(record, &progress, &[]).await?;
+            queue.lock().left = left.map(Left::of);
+            recorded?;
             self.tally.lock().has_recorded_deletions = true;
         }
         Ok(())
+    }
+
+    /// Queues the locked volumes again after a `pause`. Returns false if the pass must end instead.
+    async fn wait_for_locks(&self, queue: &Mutex<Queue>, pause: Duration) -> bool {
+        let locked = {
+            let queue = queue.lock();
+            // A failure must be told at once. The runner then repeats the pass.
+            let is_sound = queue.error.is_none() && queue.failing.is_none();
+            self.locked(&queue.locked).filter(|_| is_sound)
+        };
+        let now = Timestamp::now();
+        let Ok(time) = Duration::try_from(self.job.next_run(now).duration_since(now)) else {
+            return false;
+        };
+        if locked.is_none() || time.is_zero() || self.job.state() != Some(RunState::Running) {
+            return false;
+        }
+        self.tally.lock().note.locked = locked;
+        let waited = self.stop.run_until_cancelled(sleep(pause.min(time))).await;
+        self.tally.lock().note.locked = None;
+        let mut queue = queue.lock();
+        queue.waiting = std::mem::take(&mut queue.locked).into();
+        waited.is_some()
+    }
+
+    /// Names the first of the `locked` volumes. A whole group waits for any of its volumes.
+    fn locked(&self, locked: &[Volume]) -> Option<String> {
+        locked.first().map(|volume| match self.job.settings.together {
+            true => "a volume of the group".to_owned(),
+            false => format!("volume {}", short_name(volume)),
+        })
+    }
+
+    /// `None` if the pass is stopped.
+    async fn place(&self) -> Option<impl Send> {
+        self.stop.run_until_cancelled(place(&self.api, &self.job.settings.repository)).await
     }
 
     /// Backs up one waiting volume after the other.
     async fn work(&self, queue: &Mutex<Queue>, backups: &JobBackups<'_>, source: &Source) {
         loop {
             let Some(volume) = queue.lock().waiting.pop_front() else { return };
-            let _permit = tokio::select! {
-                biased;
-                () = self.stop.cancelled() => return,
-                permit = self.api.jobs.backups.acquire() => permit,
-            };
+            let Some(_place) = self.place().await else { return };
             let attempt = self.save(&volume, backups, source).await;
             self.count(&volume, attempt, &mut queue.lock());
         }
@@ -195,8 +277,7 @@ impl Pass {
     /// Backs up all waiting volumes as one group.
     async fn work_together(&self, queue: &Mutex<Queue>, backups: &JobBackups<'_>, source: &Source) {
         let volumes = Vec::from_iter(queue.lock().waiting.drain(..));
-        let permit = self.stop.run_until_cancelled(self.api.jobs.backups.acquire()).await;
-        let Some(_permit) = permit else { return };
+        let Some(_place) = self.place().await else { return };
         let mut retries = 0..CONFLICT_RETRIES;
         let saved = loop {
             let (cluster, progress) = source.cluster();
@@ -214,6 +295,10 @@ impl Pass {
                 }
             }
             Err(failure) if failure.kind() == FailureKind::Cancelled => {}
+            Err(failure) if is_locked(&failure) => queue.locked = volumes,
+            Err(failure) if is_conflict(&failure) && volumes.iter().any(|it| it.fill.is_some()) => {
+                queue.unfinished = Some(message(failure));
+            }
             Err(failure) => {
                 queue.has_outage = failure.kind() == FailureKind::Unavailable;
                 queue.error = Some(message(failure));
@@ -238,9 +323,12 @@ impl Pass {
     }
 
     fn count(&self, volume: &Volume, attempt: Attempt, queue: &mut Queue) {
+        if matches!(&attempt, Attempt::Failed(failure) if is_locked(failure)) {
+            return queue.locked.push(volume.clone());
+        }
         let (name, mut tally) = (short_name(volume), self.tally.lock());
         tally.note.tried += 1;
-        let error = match attempt {
+        match attempt {
             Attempt::Saved { report, pruned } => {
                 tally.add(key(volume));
                 tally.note.uploaded_bytes += report.uploaded_bytes;
@@ -259,14 +347,18 @@ impl Pass {
                 return;
             }
             Attempt::Failed(failure) if failure.kind() == FailureKind::Cancelled => return,
-            Attempt::Failed(failure) => format!("volume {name}: {}", message(failure)),
+            Attempt::Failed(failure) => {
+                let since = self.job.coverage.behind_since(volume).unwrap_or(Timestamp::MAX);
+                let error = format!("volume {name}: {}", message(failure));
+                let failing = Failing { order: (since, key(volume)), volume: name, error };
+                queue.failing = queue.failing.take().max(Some(failing));
+            }
             Attempt::Outage(failure) => {
                 queue.waiting.clear();
                 queue.has_outage = true;
-                message(failure)
+                queue.error.get_or_insert_with(|| message(failure));
             }
-        };
-        queue.error.get_or_insert(error);
+        }
         metrics::backup_ended(false);
     }
 
@@ -292,7 +384,9 @@ impl Pass {
             }
         };
         progress.cancel();
-        step.await.map_err(|failure| reason.unwrap_or(failure))
+        let dropped = |_| Err(Failure::new(FailureKind::Cancelled, "the backup was cancelled"));
+        let ended = timeout(CANCEL_GRACE, step).await.unwrap_or_else(dropped);
+        ended.map_err(|failure| reason.unwrap_or(failure))
     }
 }
 
@@ -333,6 +427,10 @@ async fn after_conflict() {
 
 fn is_conflict(failure: &Failure) -> bool {
     failure.kind() == FailureKind::Conflict
+}
+
+fn is_locked(failure: &Failure) -> bool {
+    failure.cause() == Some(FailureCause::Locked)
 }
 
 /// Leaves out the hints, which name flags of `nbdctl backup`.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use nbd_api::job::{JobRun, JobSettings};
 use nbd_api::text::clipped;
 use nbd_api::{ProblemType, Volume};
@@ -13,6 +13,7 @@ use nbd_model::cluster_map::RecordKind;
 use serde::{Deserialize, Serialize};
 
 use super::coverage::Coverage;
+use super::left::Left;
 use super::schedule::{Schedule, period, time_zone};
 use crate::service::problem::ErrorResponse;
 use crate::service::records::{Record, check_name};
@@ -54,8 +55,11 @@ pub(super) struct StoredJob {
     pub(super) matches_nothing: bool,
     /// When a run last found damage, and in the backups of which volume.
     pub(super) damage: Option<(Timestamp, String)>,
-    /// When a project or a restore last took a volume out of the job, and which one.
-    pub(super) departure: Option<(Timestamp, String)>,
+    /// The volume whose failure the last result quotes.
+    pub(super) failing: Option<String>,
+    /// The last run lacks only volumes that are locked or unfinished, so it raises no alarm.
+    pub(super) waits: bool,
+    pub(super) left: Left,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,6 +82,12 @@ pub(super) struct Outcome {
     pub(super) failed: u64,
     pub(super) uploaded_bytes: u64,
     pub(super) error: Option<String>,
+    /// The volume whose failure is the error.
+    pub(super) failing: Option<String>,
+    /// The error only says that a volume is locked or unfinished.
+    pub(super) waits: bool,
+    /// `None` unless this pass has looked for the volumes that have left the job.
+    pub(super) left: Option<Left>,
     /// The repository or the cluster has stopped answering this process.
     pub(super) has_outage: bool,
     /// The covered volumes without a backup of this run. `None` if a shard did not list its own.
@@ -191,7 +201,12 @@ impl StoredJob {
 
     /// A time far in the future proves no backup either.
     pub(super) fn is_overdue(&self, now: Timestamp) -> bool {
-        now.duration_since(self.coverage.since()).abs() > period(&self.settings) * 2
+        now.duration_since(self.coverage.since()).abs() > self.patience()
+    }
+
+    /// How long a volume may be without a backup.
+    pub(super) fn patience(&self) -> SignedDuration {
+        period(&self.settings) * 2
     }
 
     pub(super) fn is_due(&self, now: Timestamp) -> bool {
@@ -246,7 +261,12 @@ impl StoredJob {
         let run = JobRun { started, ended, succeeded, failed, uploaded_bytes, error };
         self.last = Some((self.current, run));
         if let Some(missed) = &outcome.missed {
-            self.coverage = self.coverage.after(missed, ended);
+            let limit = now.checked_sub(self.patience()).unwrap_or(Timestamp::MIN);
+            self.coverage = self.coverage.after(missed, ended, limit);
+        }
+        (self.failing, self.waits) = (outcome.failing.clone(), outcome.waits);
+        if let Some(left) = &outcome.left {
+            self.left = left.clone();
         }
         self.matches_nothing = outcome.matches_nothing;
         if let Some(volume) = &outcome.damaged {

@@ -35,6 +35,9 @@ const HANDOVER: Duration = Duration::from_secs(2);
 /// How often a job whose labels match nothing looks for a volume.
 const MATCH_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How often a job looks whether the volumes that have left it are covered again.
+const LEFT_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Takes part in all jobs whose repository this process can use, until the shutdown.
 pub(crate) async fn run(api: &Arc<Background>) {
     let next = |names: &BTreeSet<String>| {
@@ -61,6 +64,7 @@ struct Runner {
     pause: Duration,
     retry_at: Instant,
     match_at: Instant,
+    left_at: Instant,
 }
 
 impl Runner {
@@ -74,6 +78,7 @@ impl Runner {
             pause: PAUSE_MIN,
             retry_at: Instant::now(),
             match_at: Instant::now(),
+            left_at: Instant::now(),
         }
     }
 
@@ -142,6 +147,7 @@ impl Runner {
                 self.retry_at = Instant::now();
             }
         }
+        self.check_left(&job).await?;
         let may_retry = self.retry_at <= Instant::now();
         let has_work = match job.state() {
             Some(RunState::Running) => true,
@@ -154,6 +160,25 @@ impl Runner {
             if outcome.has_outage || (outcome.failed > 0 && outcome.succeeded == 0) {
                 self.hand_over().await;
             }
+        }
+        Ok(())
+    }
+
+    /// Ends the warning about a volume that has left the job, without a wait for the next run.
+    async fn check_left(&mut self, job: &StoredJob) -> Result<(), ErrorResponse> {
+        if job.left.names.is_empty() || Instant::now() < self.left_at {
+            return Ok(());
+        }
+        self.left_at = Instant::now() + LEFT_INTERVAL;
+        if let Some(left) = job.left.checked(&self.api).await.filter(|it| *it != job.left) {
+            let change = |job: &mut StoredJob| {
+                job.left = left.clone();
+                // Only a run finds the volumes that the record does not name.
+                if left.has_unlisted() {
+                    job.request();
+                }
+            };
+            self.change(job.run_id(), change).await?;
         }
         Ok(())
     }

@@ -18,6 +18,8 @@ pub(super) struct Note {
     pub(super) uploaded_bytes: u64,
     /// A volume with damage in its older backups, until the record has it.
     pub(super) damaged: Option<String>,
+    /// Says for whose lock the run waits.
+    pub(super) locked: Option<String>,
     /// So many volumes at the start of the order have their backup.
     leading: usize,
     /// The sum of their keys. It shows a successor that its order begins with the same volumes.

@@ -10,6 +10,7 @@ use nbd_model::cluster_map::RECORD_BYTES_MAX;
 use nbd_rpc::v1;
 
 use super::health::of_job;
+use super::left::Left;
 use super::pass::overrun;
 use super::record::{JOBS_MAX, Jobs, Outcome, RunState, SETTINGS_BYTES_MAX, StoredJob, check};
 use super::runner::events;
@@ -194,6 +195,19 @@ fn each_volume_has_two_periods() {
 }
 
 #[test]
+fn each_further_overdue_volume_is_named() {
+    let mut job = added(&every(600), minute(0));
+    let mut named = |now, ids: &[u64]| {
+        run(&mut job, minute(now), &missing(&Vec::from_iter(ids.iter().map(|id| volume(*id, 0)))));
+        of_job(&job, minute(now)).pop().map(|it| (it.volumes.join(" "), it.volume_count.unwrap()))
+    };
+    assert_eq!([named(10, &[1]), named(20, &[1])], [None, None]);
+    assert_eq!(named(30, &[1, 2]), Some(("v1".into(), 1)));
+    assert_eq!(named(50, &[1, 2]), Some(("v2".into(), 2)));
+    assert_eq!(of_job(&job, minute(71))[0].volume_count, Some(3));
+}
+
+#[test]
 fn labels_exempt_no_volume() {
     let labels = [(STANDBY_OF_LABEL.to_owned(), "other/0".to_owned())].into();
     assert!(needs_backup(&Volume { labels, ..volume(1, 0) }));
@@ -238,11 +252,11 @@ fn the_largest_results_fit_into_the_record() {
     let text = "\"\u{1}é\\".repeat(1000);
     let volumes = Vec::from_iter((0..50).map(|id| Volume { name: text.clone(), ..volume(id, 0) }));
     let damaged = Some(short_name(&volumes[0]));
-    let outcome = Outcome { error: Some(text), damaged, ..missing(&volumes) };
+    let (failing, left) = (damaged.clone(), Some(Left::of(volumes.clone())));
+    let outcome = Outcome { error: Some(text), damaged, failing, left, ..missing(&volumes) };
     let mut job = added(&every(60), minute(0));
     job.runs.push((u64::MAX / 2, RunState::Done));
     assert!((1..20).all(|now| run(&mut job, minute(now), &outcome)));
-    job.departure.clone_from(&job.damage);
     let bytes = serde_json::to_vec(&job).unwrap().len() + SETTINGS_BYTES_MAX;
     assert!(bytes * JOBS_MAX < RECORD_BYTES_MAX, "{bytes}");
 }

@@ -61,9 +61,12 @@ pub(super) fn operation(api: &Api, job: &StoredJob, number: u64, state: RunState
         (.., None) => format!("job {name} waits for a control API that can run it"),
         (RunState::Requested, ..) => format!("job {name} is queued to run"),
         (RunState::Running, _, Some(runner)) => {
-            match note.as_ref().map_or(0, |note| note.read_bytes) {
-                0 => format!("{runner} runs job {name}"),
-                read => format!(
+            match note.as_ref().map_or((None, 0), |it| (it.locked.as_ref(), it.read_bytes)) {
+                (Some(volume), _) => {
+                    format!("{runner} runs job {name}, and waits for another backup of {volume}")
+                }
+                (None, 0) => format!("{runner} runs job {name}"),
+                (None, read) => format!(
                     "{runner} runs job {name}, and has read at least {}",
                     human::amount(read)
                 ),

@@ -54,7 +54,7 @@ pub(super) async fn covered(api: &Api, labels: &Labels) -> Result<Covered, Error
 }
 
 /// Calls `each` for the volumes with these labels. Returns the shards that did not answer.
-async fn visit(
+pub(super) async fn visit(
     api: &Api,
     labels: &Labels,
     mut each: impl FnMut(Volume),

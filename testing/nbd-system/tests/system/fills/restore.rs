@@ -163,7 +163,8 @@ fn clients_wait_for_a_restore_also_after_a_kill() {
     site.scribble(3..5, 2);
     let newer = site.read("ro");
     let running = site.gate.pause(&mut site.command("restore r --overwrite"), RELEASE, 0).unwrap();
-    site.assert_unfinished();
+    site.assert_closed();
+    assert!(site.warnings().is_empty());
     site.run("restore r", 3, "another copy is the only writer");
     running.kill();
     site.assert_unfinished();

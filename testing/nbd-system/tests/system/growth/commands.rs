@@ -79,6 +79,22 @@ fn usable_space_respects_zones_and_never_rises_in_an_outage() {
 }
 
 #[test]
+fn a_silent_node_of_three_fills_no_disk_and_no_repair_is_promised() {
+    let (mut cluster, operator) = start();
+    operator.run("cluster set --placement auto", 0);
+    let usable = || get(&operator.0, "cluster/capacity")["usable"].clone();
+    let before = usable();
+    cluster.at_mut(2).kill_9();
+    wait_for(&operator.0, "cluster/plan", |it| it["obstacles"][0]["kind"] == "may_return");
+    assert_eq!(usable(), before);
+    let (health, plan) = (operator.try_run("health").1, operator.run("cluster plan", 0));
+    for text in [health, plan, operator.page("/nodes")] {
+        assert_shows(&text, &["because a repair needs one more machine"]);
+        assert!(!text.contains("tries a repair") && !text.contains("or wait"), "{text}");
+    }
+}
+
+#[test]
 fn a_shared_disk_counts_once() {
     let cluster = Cluster::builder().replicas(3).start();
     let capacity = get(&Operator::of(&cluster).0, "cluster/capacity");
@@ -96,7 +112,7 @@ fn the_console_explains_the_loss_of_a_node() {
     for (path, text) in [
         ("", "with 2 of 3 copies."),
         ("", "data-kind=\"node_down\""),
-        ("/nodes", "for nbd-1-3 to return."),
+        ("/nodes", "on nbd-1-3 cannot be replaced, because no other node can take over"),
         ("/volumes/show?name=explained", "2 of 3"),
         ("/events?show=warnings", "nbd-1-3 is down"),
     ] {

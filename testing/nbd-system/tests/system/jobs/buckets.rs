@@ -90,3 +90,28 @@ fn a_bucket_that_hangs_stalls_neither_the_api_nor_other_jobs() {
     shell.run("job run nightly --wait");
     shell.assert_restores("copy", "newer");
 }
+
+#[test]
+fn backups_that_hang_leave_a_place_to_another_repository() {
+    let bucket = StandIn::start(State::default());
+    let (_site, shell) = Site::start();
+    with_server(&shell, &bucket.url()).add_repository(LOCATION);
+    shell.run("repo init near --key-file key");
+    shell.run("repo add near near");
+    for job in ["a", "b"] {
+        for volume in [format!("{job}1"), format!("{job}2")] {
+            shell.import("image", 8, &format!("{volume} --create"));
+            shell.run(&format!("volume label {volume} job={job}"));
+        }
+        shell.run(&format!(
+            "job add {job} --repo offsite --every 7d -l job={job} --limit-rate 4KiB"
+        ));
+    }
+    shell.run("job run a");
+    shell.run("job run b");
+    shell.wait("snapshot list", |it| it[2].is_object());
+
+    let _hang = bucket.state();
+    shell.run("job add other --repo near --every 7d");
+    shell.wait_for_success(text(&shell.json("job run other")["id"]));
+}

@@ -272,6 +272,9 @@ fn a_restore_says_that_it_takes_a_volume_out_of_a_job() {
 
     shell.run("volume label db tier=gold");
     shell.run("job add gold --repo offsite --every 7d --label tier=gold");
-    shell.run("volume restore db --repo offsite --overwrite --wait");
+    let unlabelled = shell.column("repo backups offsite db", "id").remove(0);
+    shell.run("job run gold --wait");
+    shell.run(&format!("volume restore db --repo offsite --at {unlabelled} --overwrite --wait"));
+    shell.exits("job run gold --wait", 1);
     shell.wait("health", |it| warning(it, "volume_left_job").is_some_and(|it| it.contains("db")));
 }

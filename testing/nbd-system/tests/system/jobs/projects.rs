@@ -37,10 +37,15 @@ fn no_label_or_description_hides_a_missing_backup() {
         admin.wait("health", |health| warning(health, "job_overdue").is_none());
 
         admin.run("job add gold --repo offsite --every 7d --label tier=gold");
-        for (shell, volume) in [(admin, "shop/claim"), (shop, "shop/db")] {
-            shop.run(&format!("volume label {volume} tier=gold"));
-            shell.run(&format!("volume label {volume} tier=silver"));
+        admin.run("job rm often");
+        shop.run("volume label shop/claim tier=gold");
+        shop.run("volume label shop/db tier=gold");
+        admin.run("job run gold --wait");
+        shop.run("volume label shop/db tier=silver");
+        for line in ["volume label shop/db", "volume create shop/new -l"] {
+            shop.prints(&format!("{line} cinderblock/no-backup=true"), 5, "ask an admin");
         }
+        admin.run("job run gold --wait");
         admin.wait("health", |it| {
             warning(it, "volume_left_job").is_some_and(|it| it.contains("shop/db"))
         });

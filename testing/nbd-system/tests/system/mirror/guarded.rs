@@ -89,6 +89,13 @@ fn an_export_of_a_standby_never_mixes_rounds() {
 }
 
 #[test]
+fn the_old_backup_of_a_standby_is_not_overdue() {
+    let (_a, b) = mirrored();
+    b.run("volume label db cinderblock/last-backup=2020-01-01T00:00:00Z", 0, "");
+    assert!(b.warnings().is_empty());
+}
+
+#[test]
 fn a_purge_spares_the_round_that_a_promotion_needs() {
     let (a, b) = mirrored();
     b.api.create("db", "mine");
@@ -102,7 +109,7 @@ fn a_purge_spares_the_round_that_a_promotion_needs() {
     for is_repaired in [true, false] {
         let round = b.snapshots().pop().unwrap();
         b.run(&format!("snapshot rm {} --force", round["export"].as_str().unwrap()), 0, "");
-        assert_eq!(b.warnings(), ["standby_incomplete"]);
+        nbd_testkit::wait_until("the warning", || b.warnings() == ["standby_incomplete"]);
         assert!(ages().as_array().is_none_or(Vec::is_empty), "{}", ages());
         assert!(exits(&mut b.promotion(), 3).1.contains("--as-is"));
         if is_repaired {
