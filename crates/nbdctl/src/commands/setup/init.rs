@@ -10,14 +10,14 @@ use super::layout::{self, Layout};
 use super::lost_ca::DataDisk;
 use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
-use super::services::Majority;
+use super::services::{Changes, Majority};
 use super::{first_start, moved_data, services, settings};
 use crate::failure::{CONFLICT, Failure};
 
 pub(crate) const HELP: &str = "\
 The command prints the line with which further machines join. It can be repeated: on a machine that
-is set up, it applies new flags, and starts the services. Without the package, it installs this
-program and its units in /usr/local. `nbdctl leave` undoes the setup.
+is set up, it takes a new --advertise or --data-dir, and starts the services. Without the package,
+it installs this program and its units in /usr/local. `nbdctl leave` undoes the setup.
 
 Examples:
   nbdctl init prod
@@ -57,7 +57,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
                 .hint("`nbdctl ca rotate` changes the CA of a running cluster")
                 .hint("`nbdctl leave --force` undoes an `init` that ran without the data disk"));
         }
-        return services::repeat(&layout, &args.machine, earlier);
+        return services::repeat(&layout, &args.machine, earlier, Changes::AddressAndData);
     }
     let installation = Installation::plan(&layout)?;
     let known = earlier.as_ref().and_then(|earlier| earlier.machine.as_ref());

@@ -20,7 +20,7 @@ use super::installation::Installation;
 use super::layout::{self, Layout};
 use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
-use super::services::Majority;
+use super::services::{Changes, Majority};
 use super::{
     address, change, files, first_start, moved_data, services, settings, standing, summary, systemd,
 };
@@ -30,8 +30,8 @@ use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, UNAVAILABLE};
 
 pub(crate) const HELP: &str = "\
 `nbdctl init` and `nbdctl invite` print the token. The command can be repeated: on a machine that is
-set up, it needs no token, applies new flags, and starts the services. Without the package, it
-installs this program and its units in /usr/local. `nbdctl leave` undoes the setup.
+set up, it starts the services. Without a token, it also applies all new flags. Without the package,
+it installs this program and its units in /usr/local. `nbdctl leave` undoes the setup.
 
 Examples:
   nbdctl join cb1-...
@@ -127,7 +127,7 @@ fn repeat(args: &Args) -> Result<(), Failure> {
     let layout = Layout::of_machine(args.dir.as_deref());
     let earlier = layout.as_ref().ok().map(Progress::load).transpose()?.flatten();
     match earlier.filter(|it| it.stage >= Stage::Configured && it.machine.is_some()) {
-        Some(progress) => services::repeat(&layout?, &args.machine, &progress),
+        Some(progress) => services::repeat(&layout?, &args.machine, &progress, Changes::All),
         None => Err(Failure::usage("no machine is set up here, so the command needs a token")
             .hint("`nbdctl invite` prints one; on a machine that is set up, use sudo or --dir")),
     }
@@ -157,7 +157,8 @@ impl Joining {
         let _lock = Progress::lock(layout, self.earlier.as_ref())?;
         let mut progress = self.certify(Some(&machine))?;
         if progress.stage >= Stage::Configured {
-            return services::start_again(layout, &machine, &flags.peers, progress);
+            let changes = Changes::AddressAndData;
+            return services::start_again(layout, &machine, &flags.peers, progress, changes);
         }
         change::begin(layout, &machine, &flags.peers, &mut progress)?;
         change::certify(layout, &progress)?;
@@ -168,6 +169,9 @@ impl Joining {
         let has_data = stored_map(&machine.data_dir).is_some();
         first_start::register(layout, &machine, &progress)?;
         settings::write_services(layout, &machine, &progress)?;
+        if let Some(former) = known.filter(|it| has_data && it.data_dir != machine.data_dir) {
+            moved_data::mark_left(former, &machine)?;
+        }
         progress.save(layout, Stage::Configured)?;
         let majority = if has_data { Majority::MayBeMissing } else { Majority::Expected };
         services::start(layout, &machine, &progress, majority)

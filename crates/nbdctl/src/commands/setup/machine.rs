@@ -244,6 +244,20 @@ impl Machine {
         self.name.parse::<NodeName>().map_err(|error| bad_name(error.to_string()))
     }
 
+    /// Takes only the address and the data directory from `wanted`. A script that repeats its first
+    /// command with other flags must not restart each machine.
+    pub(super) fn moved_like(&self, wanted: &Self) -> Self {
+        let Self { host, is_advertised, nat_address, data_dir, .. } = wanted.clone();
+        let moved = Self { host, is_advertised, nat_address, data_dir, ..self.clone() };
+        if moved != *wanted {
+            print_err(
+                "warning: this machine keeps its ports, --host, --zone and \
+                 --require-encrypted-disk. To change them, run `nbdctl join` without a token.",
+            );
+        }
+        moved
+    }
+
     /// The node's addresses for NBD, gRPC and HTTP.
     pub(super) fn node_addresses(&self) -> [String; 3] {
         self.node_ports.map(|port| with_port(&self.host, port))

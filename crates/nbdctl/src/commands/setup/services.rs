@@ -33,17 +33,25 @@ pub(super) enum Majority {
     MayBeMissing,
 }
 
+/// Which flags change a machine that is set up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Changes {
+    All,
+    AddressAndData,
+}
+
 /// Repeats `init` or `join` on a machine that is set up, without asking the cluster.
 pub(super) fn repeat(
     layout: &Layout,
     flags: &MachineFlags,
     progress: &Progress,
+    changes: Changes,
 ) -> Result<(), Failure> {
     let installation = Installation::plan(layout)?;
     let machine = flags.resolve(layout, Some(progress), &progress.other_nodes())?;
     let _lock = Progress::lock(layout, Some(progress))?;
     installation.complete()?;
-    start_again(layout, &machine, &flags.peers, progress.clone())
+    start_again(layout, &machine, &flags.peers, progress.clone(), changes)
 }
 
 /// Starts a machine that is set up, with the settings `machine` of this run.
@@ -52,7 +60,10 @@ pub(super) fn start_again(
     machine: &Machine,
     peers: &[String],
     mut progress: Progress,
+    changes: Changes,
 ) -> Result<(), Failure> {
+    let present = progress.machine.as_ref().filter(|_| changes == Changes::AddressAndData);
+    let machine = &present.map_or_else(|| machine.clone(), |present| present.moved_like(machine));
     let is_changed = change::apply(layout, machine, peers, &mut progress)?;
     if machine.nat_address.is_none() && address::is_lost(&machine.host) {
         print_err(&format!(

@@ -28,6 +28,11 @@ fn a_single_machine_takes_a_new_address_and_a_client_learns_it() {
     }
     assert!(fs::read(a.dir.join("setup.toml")).unwrap() == before);
 
+    a.start_with(&["init", "prod", "--zone=rack2"]);
+    assert!(a.errors().contains("keeps its ports"));
+    a.stop();
+    assert!(fs::read(a.dir.join("setup.toml")).unwrap() == before);
+
     a.host = "127.0.0.2";
     a.start_with(&["join"]);
     sample.check(&a);
