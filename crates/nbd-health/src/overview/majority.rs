@@ -69,9 +69,18 @@ impl Overview {
                 .to_owned();
         }
         if let Some(advice) = self.advice_for_denied(&down) {
-            return format!(
-                "{advice}. Recover nothing, and run `nbdctl health` on another machine"
-            );
+            let off = Vec::from_iter(down.iter().copied().filter(|node| !self.is_denied(node)));
+            let all = self.configured.get(&shard).map_or(0, Vec::len);
+            // Even with working TLS, the running nodes would be no majority.
+            let next = if off.len() >= all.div_ceil(2) {
+                format!(
+                    "Also start {}; if their data is lost, see \"Lost majority\" in RECOVERY.md",
+                    off.join(", ")
+                )
+            } else {
+                "Recover nothing, and run `nbdctl health` on another machine".to_owned()
+            };
+            return format!("{advice}. {next}");
         }
         if down.is_empty() {
             return format!(
@@ -230,9 +239,12 @@ pub(super) fn unreliability(voter: &Member) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use nbd_api::Resync;
 
     use super::*;
+    use crate::overview::NodeView;
 
     fn voter(replica: u64) -> Member {
         Member {
@@ -270,6 +282,23 @@ mod tests {
         let half = "shard 0 would lose its majority: 1 of its 2 voters would remain";
         assert_eq!(reason(&members, &["n1"]).unwrap(), half);
         assert_eq!(reason(&members, &["n3"]), None);
+    }
+
+    #[test]
+    fn a_failure_of_tls_hides_no_lost_majority() {
+        let advice = |denied: [bool; 3]| {
+            let node = |(number, is_denied): (u8, bool)| {
+                let denial = is_denied.then_some(crate::cluster::Denial::Other);
+                let (grpc, answer) = (String::new(), Err(String::new()));
+                (format!("n{number}"), NodeView { grpc, answer, clock: None, denial })
+            };
+            let nodes = BTreeMap::from_iter((1..).zip(denied).map(node));
+            let configured = [(ShardId(0), nodes.keys().cloned().collect())].into();
+            let overview = Overview { nodes, configured, ..Overview::default() };
+            overview.advice_without_majority(ShardId(0))
+        };
+        assert!(advice([true, true, false]).contains("Recover nothing"));
+        assert!(advice([true, false, false]).contains("Also start n2, n3"));
     }
 
     #[test]

@@ -96,7 +96,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     if access.is_almost_full {
         let message = "the record of certificates and tokens is over 80 % full".to_owned();
         let advice = "a full record refuses new clients: find unused ones with `nbdctl ca list`, \
-                      and run `nbdctl ca revoke`";
+                      and run `nbdctl ca revoke`. Most of their room returns when they expire";
         warnings.push(warning(WarningKind::AccessRecordFull, None, message, advice.to_owned()));
     }
     for (has_joined, advice) in [(true, RENEW_JOINED), (false, RENEW_ISSUED)] {
