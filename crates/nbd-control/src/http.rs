@@ -138,7 +138,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(nodes::uncordon))
         .routes(routes!(nodes::drain))
         .routes(routes!(jobs::list, jobs::add))
-        .routes(routes!(jobs::remove))
+        .routes(routes!(jobs::get, jobs::update, jobs::remove))
         .routes(routes!(jobs::run))
         .routes(routes!(operations::list))
         .routes(routes!(operations::get, operations::cancel))

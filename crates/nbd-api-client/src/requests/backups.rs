@@ -1,7 +1,7 @@
 //! Repositories, jobs and restores.
 
 use nbd_api::Operation;
-use nbd_api::job::{Job, JobSettings};
+use nbd_api::job::{Job, JobSettings, UpdateJob};
 use nbd_api::repository::{AddRepository, BackedUpVolume, Backup, Repository, RestoreVolume};
 
 use super::{Deleted, List};
@@ -45,6 +45,14 @@ pub fn add_job(body: &JobSettings, replace: bool) -> Request<Job> {
 
 pub fn jobs() -> List<Job> {
     Request::get(Url::new("/jobs"))
+}
+
+pub fn job(name: &str) -> Request<Job> {
+    Request::get(Url::new("/jobs").then(name))
+}
+
+pub fn update_job(name: &str, body: &UpdateJob) -> Request<Job> {
+    Request::patch(Url::new("/jobs").then(name), body)
 }
 
 pub fn remove_job(name: &str) -> Request<Deleted> {

@@ -22,12 +22,12 @@ mod tests;
 mod views;
 mod volumes;
 
-pub(crate) use self::changes::{add, cancel, remove, request};
+pub(crate) use self::changes::{add, cancel, remove, request, update};
 pub(crate) use self::health::{warnings, watched};
 pub(crate) use self::places::{State, place};
 use self::record::Jobs;
 pub(crate) use self::runner::run;
-pub(crate) use self::views::{list, operations};
+pub(crate) use self::views::{get, list, operations};
 use crate::service::state::Api;
 
 /// The names of the jobs that use a repository.

@@ -2,10 +2,11 @@
 
 use axum::Json;
 use axum::http::StatusCode;
-use nbd_api::job::{Job, JobSettings};
+use nbd_api::job::{Job, JobSettings, UpdateJob};
 use nbd_api::{Operation, Page};
+use serde_json::json;
 
-use super::input::{Body, Params, Segments};
+use super::input::{Body, Fields, Params, Segments};
 use crate::background::jobs;
 use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
@@ -23,9 +24,14 @@ use crate::service::scope::Scope;
 pub(super) async fn add(
     api: Scope,
     params: Params,
-    Body(mut fields): Body,
+    Body(fields): Body,
 ) -> Result<(StatusCode, Json<Job>), ErrorResponse> {
     params.only(&["replace"], &[])?;
+    let job = jobs::add(&api, &settings(fields)?, params.flag("replace")?).await?;
+    Ok((StatusCode::CREATED, Json(job)))
+}
+
+fn settings(mut fields: Fields) -> Result<JobSettings, ErrorResponse> {
     let [name, repository, at, time_zone, keep] =
         ["name", "repository", "at", "time_zone", "keep"].map(|field| fields.text(field, 0..=200));
     let settings = JobSettings {
@@ -40,8 +46,60 @@ pub(super) async fn add(
         limit_rate: fields.typed("limit_rate", "a whole number of bytes"),
         together: fields.typed("together", "true or false").unwrap_or(false),
     };
-    fields.finish()?;
-    Ok((StatusCode::CREATED, Json(jobs::add(&api, &settings, params.flag("replace")?).await?)))
+    fields.finish().map(|()| settings)
+}
+
+/// Show a backup job
+///
+/// Returns all its settings, its last result and its next run.
+#[utoipa::path(
+    get, path = "/jobs/{name}", tag = "jobs", operation_id = "getJob",
+    params(("name" = String, Path, description = "The job's name.")),
+    responses((status = 200, description = "The job.", body = Job))
+)]
+pub(super) async fn get(
+    api: Scope,
+    Segments(name): Segments<String>,
+    params: Params,
+) -> Result<Json<Job>, ErrorResponse> {
+    params.none()?;
+    jobs::get(&api, &name).await.map(Json)
+}
+
+/// Change a backup job
+///
+/// An absent field keeps its value, and null removes it. `labels` replaces all labels. A new `at`
+/// removes `every_seconds`, and a new `every_seconds` removes `at` and `time_zone`.
+#[utoipa::path(
+    patch, path = "/jobs/{name}", tag = "jobs", operation_id = "updateJob",
+    params(("name" = String, Path, description = "The job's name.")),
+    request_body(content = UpdateJob, description = "The settings to change."),
+    responses((status = 200, description = "The job.", body = Job))
+)]
+pub(super) async fn update(
+    api: Scope,
+    Segments(name): Segments<String>,
+    params: Params,
+    Body(fields): Body,
+) -> Result<Json<Job>, ErrorResponse> {
+    params.none()?;
+    let changes = fields.into_object();
+    if changes.contains_key("name") {
+        return Err(ErrorResponse::invalid("/name", "cannot change: add another job"));
+    }
+    let sets = |field| changes.get(field).is_some_and(|value| !value.is_null());
+    let change = |mut present: JobSettings| {
+        if sets("at") {
+            present.every_seconds = None;
+        } else if sets("every_seconds") {
+            (present.at, present.time_zone) = (None, None);
+        }
+        let mut object = json!(present).as_object().cloned().unwrap_or_default();
+        object.extend(changes.clone());
+        object.retain(|field, value| field != "labels" || !value.is_null());
+        settings(Fields::new(object))
+    };
+    jobs::update(&api, &name, change).await.map(Json)
 }
 
 /// List backup jobs

@@ -46,6 +46,8 @@ const OPERATIONS: &[&str] = &[
     "GET /api/v1/jobs",
     "POST /api/v1/jobs",
     "DELETE /api/v1/jobs/{name}",
+    "GET /api/v1/jobs/{name}",
+    "PATCH /api/v1/jobs/{name}",
     "POST /api/v1/jobs/{name}/run",
     "GET /api/v1/nodes",
     "DELETE /api/v1/nodes/{node}",

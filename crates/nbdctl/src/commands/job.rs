@@ -1,11 +1,14 @@
 //! `nbdctl job`: the backups that the cluster makes by itself.
 
+mod set;
+
 use std::time::Duration;
 
 use clap::{ArgGroup, Subcommand};
-use nbd_api::FillKind;
-use nbd_api::job::{Job, JobRun, JobSettings};
-use nbd_service::HumanDuration;
+use nbd_api::job::{Job, JobRun, JobSettings, exact_time};
+use nbd_api::{FillKind, Labels};
+use nbd_api_client::Request;
+use nbd_service::{HumanDuration, stderr};
 
 use crate::api::{ApiFlags, ListScope, requests};
 use crate::commands::operation;
@@ -23,6 +26,9 @@ Examples:
   nbdctl job add gold --repo offsite --every 1h --label tier=gold
   nbdctl job run nightly --wait
   nbdctl job list
+  nbdctl job show nightly
+  nbdctl job set nightly --at 03:00
+  nbdctl job set gold --unset label
   nbdctl job rm gold
 
 A control API runs the job. If it fails, another one continues.";
@@ -42,6 +48,15 @@ enum Command {
     /// List the jobs, with their last result and their next run.
     #[command(after_help = HELP, alias = "ls")]
     List,
+    /// Show all settings of a job.
+    #[command(after_help = HELP, aliases = ["inspect", "info", "describe"])]
+    Show {
+        /// A name from `nbdctl job list`.
+        job: String,
+    },
+    /// Change some settings of a job. The others stay.
+    #[command(after_help = HELP, alias = "update")]
+    Set(Box<set::Args>),
     /// Run a job now.
     #[command(after_help = HELP, alias = "start")]
     Run {
@@ -101,13 +116,6 @@ struct AddArgs {
 
 impl AddArgs {
     fn settings(self) -> Result<JobSettings, Failure> {
-        let mut labels = nbd_api::Labels::new();
-        for Label { key, value } in self.labels {
-            if *labels.entry(key.clone()).or_insert_with(|| value.clone()) != value {
-                let message = format!("--label {} has two values", human::name(&key));
-                return Err(Failure::usage(message).hint("add one job for each value"));
-            }
-        }
         Ok(JobSettings {
             name: self.job,
             repository: self.repo,
@@ -116,11 +124,23 @@ impl AddArgs {
             every_seconds: self.every.map(|time| time.get().as_secs()),
             keep: self.keep,
             keep_deleted_seconds: self.keep_deleted.map(|time| time.get().as_secs()),
-            labels,
+            labels: selector(self.labels)?,
             limit_rate: self.limit_rate,
             together: self.together,
         })
     }
+}
+
+/// The labels that a volume must all have.
+pub(super) fn selector(given: Vec<Label>) -> Result<Labels, Failure> {
+    let mut labels = Labels::new();
+    for Label { key, value } in given {
+        if *labels.entry(key.clone()).or_insert_with(|| value.clone()) != value {
+            let message = format!("--label {} has two values", human::name(&key));
+            return Err(Failure::usage(message).hint("no volume has both; give one at a time"));
+        }
+    }
+    Ok(labels)
 }
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
@@ -128,6 +148,8 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     match args.command {
         Command::Add(args) => add(context, *args),
         Command::List => list(context),
+        Command::Show { job } => show(context, &requests::job(&job)),
+        Command::Set(args) => show(context, &args.request()?),
         Command::Run { job, wait } => {
             let started = context.client.send(&requests::run_job(&job))?;
             // The run is requested, so a failed search must not fail the command.
@@ -156,8 +178,13 @@ fn skip_warnings(context: &CommandContext, name: &str) -> Result<Vec<String>, Fa
 }
 
 fn add(mut context: CommandContext, args: AddArgs) -> Result<(), Failure> {
-    let replace = args.replace;
-    let reply = context.client.send(&requests::add_job(&args.settings()?, replace))?;
+    let (replace, settings) = (args.replace, args.settings()?);
+    let before = replace.then(|| context.client.ask(&requests::job(&settings.name)).ok()).flatten();
+    let reply = context.client.send(&requests::add_job(&settings, replace))?;
+    if let Some(before) = before.filter(|before| before.settings != settings) {
+        let line = before.settings.command().line(None);
+        stderr::print_line(&format!("note: all settings were replaced; the job was: {line}"));
+    }
     context.out.print_response(&reply, |_, job: &Job| {
         let name = &job.settings.name;
         let covers = |count| format!(" covers {}, and", human::counted(count, "volume"));
@@ -171,6 +198,39 @@ fn add(mut context: CommandContext, args: AddArgs) -> Result<(), Failure> {
     })?;
     print_warnings(&reply.value()?.warnings);
     Ok(())
+}
+
+fn show(mut context: CommandContext, request: &Request<Job>) -> Result<(), Failure> {
+    let reply = context.client.send(request)?;
+    context.out.print_response(&reply, details)?;
+    print_warnings(&reply.value()?.warnings);
+    Ok(())
+}
+
+fn details(out: &Output, job: &Job) -> String {
+    let Job { settings, last_run, .. } = job;
+    let text = |value: Option<String>, default| {
+        vec![human::visible(value.as_deref().unwrap_or(default)).into()]
+    };
+    let rate = settings.limit_rate.map(|rate| format!("{}/s", human::amount(rate)));
+    let last = last_run.as_ref().map(|JobRun { ended, succeeded, error, .. }| match error {
+        Some(error) => format!("{ended:.0}, failed: {error}"),
+        None => format!("{ended:.0}, backed up {}", human::counted(*succeeded, "volume")),
+    });
+    out.details(&[
+        ("Job", vec![human::name(&settings.name).into()]),
+        ("Repository", vec![human::name(&settings.repository).into()]),
+        ("Schedule", text(schedule(settings), "none")),
+        ("Labels", vec![labels::summary(&settings.labels).into()]),
+        ("Volumes", Vec::from_iter(job.volumes.map(Cell::number))),
+        ("Together", vec![if settings.together { "yes" } else { "no" }.into()]),
+        ("Keep", text(settings.keep.clone(), "all")),
+        ("Keep deleted", text(settings.keep_deleted_seconds.map(exact_time), "forever")),
+        ("Rate limit", text(rate, "none")),
+        ("Last run", text(last, "never")),
+        ("Next run", vec![format!("{:.0}", job.next_run).into()]),
+        ("Operation", Vec::from_iter(job.operation.as_deref().map(|it| human::name(it).into()))),
+    ])
 }
 
 fn list(mut context: CommandContext) -> Result<(), Failure> {

@@ -3,6 +3,7 @@
 mod buckets;
 mod commands;
 mod long;
+mod names;
 mod outages;
 mod projects;
 mod retention;

@@ -18,6 +18,34 @@ pub(crate) async fn add(
     settings: &JobSettings,
     may_replace: bool,
 ) -> Result<Job, ErrorResponse> {
+    store(api, settings, |_| Ok(may_replace)).await
+}
+
+/// Changes some settings of a job.
+pub(crate) async fn update(
+    api: &Scope,
+    name: &str,
+    change: impl FnOnce(JobSettings) -> Result<JobSettings, ErrorResponse>,
+) -> Result<Job, ErrorResponse> {
+    // This changes nothing, but reads the current record.
+    let read = api.change_stored(|jobs: &mut Jobs| Ok(jobs.get_mut(name)?.settings.clone()));
+    let present = read.await?;
+    let new = change(present.clone())?;
+    let is_unchanged = |jobs: &mut Jobs| {
+        if [&present, &new].contains(&&jobs.get_mut(name)?.settings) {
+            return Ok(true);
+        }
+        Err(ErrorResponse::conflict("somebody else has just changed the job: try again"))
+    };
+    store(api, &new, is_unchanged).await
+}
+
+/// `may_replace` sees the record in the same step as the change.
+async fn store(
+    api: &Scope,
+    settings: &JobSettings,
+    may_replace: impl Fn(&mut Jobs) -> Result<bool, ErrorResponse> + Send + Sync,
+) -> Result<Job, ErrorResponse> {
     check(settings)?;
     let JobSettings { name, repository, labels, .. } = settings;
     let count = volumes::count(api, labels).await;
@@ -31,6 +59,7 @@ pub(crate) async fn add(
                 format!("the cluster has no repository {repository}: see `nbdctl repo add`");
             return Err(ErrorResponse::not_found(detail));
         }
+        let may_replace = may_replace(jobs)?;
         let before = jobs.add(settings, may_replace, Timestamp::now())?;
         let job = jobs.get_mut(name)?;
         job.matches_nothing = count == Some(0) && !labels.is_empty();

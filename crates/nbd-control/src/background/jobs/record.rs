@@ -126,7 +126,8 @@ impl Jobs {
             let before = job.settings.clone();
             if before != *settings {
                 if !may_replace {
-                    let detail = "a job has this name and other settings: use --replace";
+                    let detail = "a job has this name and other settings: `nbdctl job set` changes \
+                                  some of them, and --replace all";
                     return Err(ErrorResponse::conflict(detail));
                 }
                 // The coverage stays, because new settings make no backup.

@@ -9,6 +9,7 @@ use nbd_api::{Operation, OperationKind, OperationState, human};
 use super::record::{Jobs, RunState, StoredJob};
 use super::tally::Note;
 use super::{health, topic, volumes};
+use crate::service::problem::ErrorResponse;
 use crate::service::scope::Scope;
 use crate::service::state::Api;
 
@@ -19,6 +20,12 @@ pub(crate) async fn list(api: &Api) -> Vec<Job> {
     let count = stored.jobs.iter().map(|job| volumes::count(api, &job.settings.labels));
     let counts = join_all(count).await;
     stored.jobs.iter().zip(counts).map(|(job, count)| view(api, job.clone(), count)).collect()
+}
+
+pub(crate) async fn get(api: &Api, name: &str) -> Result<Job, ErrorResponse> {
+    let job = Jobs::clone(&api.stored()).get_mut(name)?.clone();
+    let count = volumes::count(api, &job.settings.labels).await;
+    Ok(view(api, job, count))
 }
 
 /// The latest runs of all jobs. A project sees none.

@@ -1,11 +1,11 @@
 //! The examples for backup jobs.
 
-use nbd_api::job::{Job, JobSettings};
+use nbd_api::job::{Job, JobSettings, UpdateJob};
 use nbd_api::{Operation, OperationKind, OperationState};
 
 use super::{Example, example, page, timestamp};
 
-pub(super) fn examples() -> [Example; 4] {
+pub(super) fn examples() -> [Example; 6] {
     let settings = JobSettings {
         name: "nightly".into(),
         repository: "offsite".into(),
@@ -24,6 +24,11 @@ pub(super) fn examples() -> [Example; 4] {
     };
     [
         example("addJob").with("replace", false).sends(&job.settings).gets(&job),
+        example("getJob").with("name", "nightly").gets(&job),
+        example("updateJob")
+            .with("name", "nightly")
+            .sends(&UpdateJob { at: Some("02:00".into()), ..UpdateJob::default() })
+            .gets(&job),
         example("listJobs").gets(&page(job)),
         example("removeJob").with("name", "nightly"),
         example("runJob").with("name", "nightly").gets(&Operation {

@@ -35,6 +35,11 @@ impl Fields {
         Self { left, errors: Vec::new() }
     }
 
+    /// The fields that nobody has taken.
+    pub(crate) fn into_object(self) -> Map<String, Value> {
+        self.left
+    }
+
     /// Records an error for the JSON pointer `field`.
     pub(crate) fn reject(&mut self, field: &str, detail: impl Into<String>) {
         self.errors.push(FieldProblem { field: field.to_owned(), detail: detail.into() });
