@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use crate::Timestamp;
 use crate::enrolment::Secret;
 
-/// A request to let the cluster use an existing repository.
+/// A request to let the cluster use a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AddRepository {
     pub name: String,
@@ -27,6 +27,24 @@ pub struct AddRepository {
     /// Gives a known repository new credentials or a new location.
     #[serde(default)]
     pub replace: bool,
+    /// Creates the repository with `key`, if the location has none. A bucket must exist, and so
+    /// must the parent of a directory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub create: bool,
+}
+
+/// All that opens a repository of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RepositoryAccess {
+    pub location: String,
+    /// The ID that the repository at this location must have.
+    pub id: String,
+    /// The text of the key file.
+    pub key: Secret,
+    /// The settings and credentials of S3 under the names of their variables.
+    pub variables: BTreeMap<String, Secret>,
+    /// The certificates, as PEM, of a private CA of the S3 server.
+    pub ca_certificates: Option<String>,
 }
 
 /// A repository, without its secrets.
@@ -41,6 +59,9 @@ pub struct Repository {
     /// What the operator should know, such as why a control API cannot open it.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// Whether this request has created it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub created: bool,
 }
 
 /// The backups that a repository has under one volume name.

@@ -93,6 +93,14 @@ impl Repository {
         Ok(read_header(store).await?.is_some())
     }
 
+    /// Whether the store has the directory of a volume, even if it has lost its header.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn has_volumes(store: &dyn Store) -> Result<bool> {
+        Ok(store.list_directories("").await?.iter().any(|name| name.parse::<Id>().is_ok()))
+    }
+
     /// Writes and deletes an empty object, as each backup does for its lock.
     ///
     /// # Errors

@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use jiff::Timestamp;
 
+pub use directory::is_unused;
 pub use location::Location;
 pub use remote::{looks_remote, refuse_remote};
 pub use s3::web_proxy;

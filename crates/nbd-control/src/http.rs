@@ -113,6 +113,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(changes::list))
         .routes(routes!(repositories::list, repositories::add))
         .routes(routes!(repositories::remove))
+        .routes(routes!(repositories::access))
         .routes(routes!(repositories::volumes))
         .routes(routes!(repositories::backups))
         .routes(routes!(repositories::restore))

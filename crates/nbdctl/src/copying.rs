@@ -1,10 +1,12 @@
 //! What the commands that copy have in common: flags, threads and signals.
 //!
 //! - `display`: shows the progress.
+//! - `named`: finds a repository by its name in the cluster.
 //! - `repository`: the flags that open a repository with its `key_file`, and choose a backup.
 
 mod display;
 pub(crate) mod key_file;
+pub(crate) mod named;
 mod repository;
 
 use std::path::Path;

@@ -218,16 +218,13 @@ fn command() -> clap::Command {
     for name in WITHOUT_API {
         command = command.mut_subcommand(name, |command| override_flags(command, &hidden));
     }
-    // Of these flags, `devices` and some commands of `repo` and `ca` use only those for the output.
+    // Of these flags, `devices`, `repo init` and some commands of `ca` use only those for output.
     let unused =
         |arg: &&clap::Arg| matches!(arg.get_id().as_str(), "server" | "token_file" | "tls");
     let unused: Vec<clap::Arg> = hidden.iter().filter(unused).cloned().collect();
     command = command.mut_subcommand("devices", |command| override_flags(command, &unused));
     command = command.mut_subcommand("repo", |parent| {
-        parent.mut_subcommands(|command| match repo::API_COMMANDS.contains(&command.get_name()) {
-            true => command,
-            false => override_flags(command, &unused),
-        })
+        parent.mut_subcommand("init", |command| override_flags(command, &unused))
     });
     command.mut_subcommand("ca", |parent| {
         ca::LOCAL_COMMANDS.into_iter().fold(parent, |parent, name| {

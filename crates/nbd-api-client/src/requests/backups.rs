@@ -2,7 +2,9 @@
 
 use nbd_api::Operation;
 use nbd_api::job::{Job, JobSettings, UpdateJob};
-use nbd_api::repository::{AddRepository, BackedUpVolume, Backup, Repository, RestoreVolume};
+use nbd_api::repository::{
+    AddRepository, BackedUpVolume, Backup, Repository, RepositoryAccess, RestoreVolume,
+};
 
 use super::{Deleted, List};
 use crate::{Request, Url};
@@ -18,6 +20,11 @@ pub fn add_repository(body: &AddRepository) -> Request<Repository> {
 
 pub fn repositories() -> List<Repository> {
     Request::get(Url::new("/repositories"))
+}
+
+/// May be repeated.
+pub fn repository_access(name: &str) -> Request<RepositoryAccess> {
+    Request::post_empty(repository(name).then("access")).repeatable()
 }
 
 pub fn remove_repository(name: &str) -> Request<Deleted> {

@@ -168,6 +168,21 @@ impl Root {
     }
 }
 
+/// Whether a directory has nothing but what an empty disk or share has, such as `lost+found`,
+/// `.snapshot` and `#recycle`.
+pub fn is_unused(directory: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if !(name == "lost+found" || name.starts_with(['.', '@', '#', '$']))
+            || !entry.path().is_dir()
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Whether the format never uses this name. File systems and file servers add such entries, which
 /// often only root can read: `lost+found`, `.DAV`, `@eaDir`, `#recycle`.
 fn is_foreign(name: &str) -> bool {

@@ -74,6 +74,14 @@ impl Location {
         Ok(Arc::new(S3Store::open(prefix, settings, None)?))
     }
 
+    /// Like [`open_with`](Self::open_with), but for a user, whom no listing is too long for.
+    pub fn open_for_user(&self, settings: &PortableSettings) -> Result<Arc<dyn Store>, StoreError> {
+        let Self::S3 { bucket, prefix } = self else { return self.open(None) };
+        let mut settings = settings.read(bucket, Variables(&|name| std::env::var_os(name)))?;
+        settings.is_for_service = false;
+        Ok(Arc::new(S3Store::open(prefix, settings, None)?))
+    }
+
     /// Like [`open`](Self::open), but creates a missing directory. It creates no bucket, and
     /// no directory whose name [looks remote](refuse_remote).
     pub fn create(&self, ca_file: Option<&Path>) -> Result<Arc<dyn Store>, StoreError> {

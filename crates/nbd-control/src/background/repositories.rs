@@ -1,12 +1,14 @@
 //! The backup repositories that the cluster knows.
 //!
 //! - `changes`: adds and removes them.
+//! - `creation`: creates a missing one.
 //! - `reach`: which control APIs can use each of them, and the warnings about that.
 //! - `search`: lists and finds backups.
 //! - `scans`: shares the slow part of a search among requests.
 //! - `questions`: lets other control APIs do what needs their machine.
 
 mod changes;
+mod creation;
 mod questions;
 mod reach;
 mod scans;
@@ -15,6 +17,8 @@ pub(crate) mod search;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use nbd_api::enrolment::Secret;
+use nbd_api::repository::RepositoryAccess;
 use nbd_backup::store::{Location, PortableSettings, StoreErrorKind};
 use nbd_backup::{Catalog, Error, Id, Key, Repository};
 use nbd_model::cluster_map::RecordKind;
@@ -161,7 +165,7 @@ impl Entry {
             (self.access.location.clone(), reach.remarks(name, self), reach.reached)
         };
         let (name, id) = (name.to_owned(), self.id.to_string());
-        nbd_api::repository::Repository { name, location, id, reached_by, warnings }
+        nbd_api::repository::Repository { name, location, id, reached_by, warnings, created: false }
     }
 }
 
@@ -177,6 +181,19 @@ pub(crate) async fn open(api: &Background, name: &str) -> Result<Repository, Err
     })
 }
 
+/// The secrets with which an admin opens a repository.
+pub(crate) fn access(api: &Api, name: &str) -> Result<RepositoryAccess, ErrorResponse> {
+    let Entry { id, access, .. } = Entry::named(api, name)?;
+    let Secrets { key, settings } = access.unseal(api)?;
+    Ok(RepositoryAccess {
+        location: access.location,
+        id: id.to_string(),
+        key: Secret(key),
+        variables: settings.variables.into_iter().map(|(name, it)| (name, Secret(it))).collect(),
+        ca_certificates: settings.ca_certificates,
+    })
+}
+
 pub(crate) fn list(api: &Scope) -> Vec<nbd_api::repository::Repository> {
     let record = api.stored::<Repositories>();
     record.by_name.iter().map(|(name, entry)| entry.view(api, name)).collect()
@@ -187,6 +204,7 @@ pub(crate) async fn run(api: &Arc<Background>) {
     tokio::select! {
         () = reach::run_checks(api) => {}
         () = questions::keep_answering::<Access>(api) => {}
+        () = questions::keep_answering::<creation::HasRepository>(api) => {}
         () = questions::keep_answering::<search::Search>(api) => {}
     }
 }

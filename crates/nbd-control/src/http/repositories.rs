@@ -1,12 +1,16 @@
 //! The handlers for `/repositories`.
 
 use axum::Json;
-use axum::http::StatusCode;
+use axum::extract::ConnectInfo;
+use axum::http::{Extensions, StatusCode};
 use axum::response::Response;
-use nbd_api::repository::{AddRepository, BackedUpVolume, Backup, Repository, RestoreVolume};
-use nbd_api::{Operation, PREFIX, Page};
+use nbd_api::repository::{
+    AddRepository, BackedUpVolume, Backup, Repository, RepositoryAccess, RestoreVolume,
+};
+use nbd_api::{Operation, PREFIX, Page, ProblemType};
 use nbd_health::paging::cursor;
 use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
+use nbd_service::http::{ClientAddress, Encrypted};
 
 use super::input::{Body, Params, Segments};
 use super::location::with_location;
@@ -33,9 +37,7 @@ pub(super) async fn add(
     params: Params,
     Body(mut fields): Body,
 ) -> Result<(StatusCode, Json<Repository>), ErrorResponse> {
-    if let Some(project) = &api.caller.project {
-        return Err(restricted(project, "this request needs a token without a project"));
-    }
+    refuse_project(&api)?;
     params.none()?;
     let name = fields.text("name", 0..=usize::MAX);
     let location = fields.text("location", 1..=LOCATION_BYTES_MAX);
@@ -46,9 +48,43 @@ pub(super) async fn add(
         variables: fields.typed("variables", "an object of strings").unwrap_or_default(),
         ca_certificates: fields.text("ca_certificates", 0..=usize::MAX),
         replace: fields.flag("replace"),
+        create: fields.flag("create"),
     };
     fields.finish()?;
     Ok((StatusCode::CREATED, Json(repositories::add(&api, request).await?)))
+}
+
+/// For the changes on routes that projects may read.
+fn refuse_project(api: &Scope) -> Result<(), ErrorResponse> {
+    let refusal = |project| restricted(project, "this request needs a token without a project");
+    api.caller.project.as_ref().map(refusal).map_or(Ok(()), Err)
+}
+
+/// Get the key and the credentials of a repository
+///
+/// Only for an admin of the whole cluster, and only with TLS or from the same machine. The audit
+/// log records each request.
+#[utoipa::path(
+    post, path = "/repositories/{name}/access", tag = "backups",
+    operation_id = "getRepositoryAccess",
+    params(("name" = String, Path, description = "The repository's name.")),
+    responses((status = 200, description = "The secrets.", body = RepositoryAccess))
+)]
+pub(super) async fn access(
+    api: Scope,
+    Segments(name): Segments<String>,
+    params: Params,
+    extensions: Extensions,
+) -> Result<Json<RepositoryAccess>, ErrorResponse> {
+    params.none()?;
+    let client = extensions.get::<ConnectInfo<ClientAddress>>();
+    let is_local = client.is_some_and(|client| client.0.0.ip().to_canonical().is_loopback());
+    if !is_local && extensions.get::<Encrypted>().is_none() {
+        let detail = "the key and the credentials leave a machine only with TLS: run the command \
+                      on the machine of the control API, or give the location and the key file";
+        return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
+    }
+    repositories::access(&api, &name).map(Json)
 }
 
 /// List repositories

@@ -81,7 +81,8 @@ impl RouteRule {
             | "/balancers"
             | "/notifications/pause"
             | "/projects/{name}"
-            | "/repositories/{name}" => Some(Self::Cluster),
+            | "/repositories/{name}"
+            | "/repositories/{name}/access" => Some(Self::Cluster),
             route => is_within(
                 route,
                 &[

@@ -65,6 +65,7 @@ const OPERATIONS: &[&str] = &[
     "GET /api/v1/repositories",
     "POST /api/v1/repositories",
     "DELETE /api/v1/repositories/{name}",
+    "POST /api/v1/repositories/{name}/access",
     "GET /api/v1/repositories/{name}/backups",
     "POST /api/v1/repositories/{name}/restores",
     "GET /api/v1/repositories/{name}/volumes",

@@ -9,6 +9,7 @@ use nbd_copy::{Outcome, RateLimit};
 use serde_json::{Value, json};
 
 use crate::api::{ApiFlags, Settings, is_enrolled};
+use crate::copying::named::Answer;
 use crate::copying::{
     self, CopyFlags, KeepFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, print_json,
 };
@@ -145,7 +146,7 @@ pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             let saved = backup::to_directory(selection, &target, cluster).await?;
             return print_json(api_flags, progress, &saved.iter().map(image_entry).collect());
         }
-        let repository = &repository.open(&target).await?;
+        let repository = &repository.open_after(&target, Answer::Unknown).await?;
         let save = if together { backup::together_to_repository } else { backup::to_repository };
         let Outcome { done, result } = save(selection, repository, keep.as_ref(), cluster).await?;
         let count = human::counted(done.len() as u64, "volume");

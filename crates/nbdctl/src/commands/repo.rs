@@ -1,4 +1,4 @@
-//! `nbdctl repo`: repositories of backups. Most commands need only the repository and its key.
+//! `nbdctl repo`: repositories of backups. Most commands also work without a cluster.
 
 mod add;
 mod check;
@@ -24,17 +24,20 @@ use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::human;
 
 pub(crate) const HELP: &str = "\
-REPO is s3://BUCKET/PREFIX or a directory. S3 takes its settings from AWS_ACCESS_KEY_ID,
-AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_REGION and AWS_ENDPOINT_URL, or from AWS_PROFILE and
-the files in ~/.aws. It obeys HTTPS_PROXY, HTTP_PROXY and NO_PROXY. For a cloud role, set
-NBDCTL_S3_ROLE to instance, container or web-identity.
+REPO is a name from `nbdctl repo list`, whose key and credentials the cluster gives to its admins.
+It can also be a location, which needs no cluster: s3://BUCKET/PREFIX or a directory.
+
+For a location, S3 takes its settings from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+AWS_SESSION_TOKEN, AWS_REGION and AWS_ENDPOINT_URL, or from AWS_PROFILE and the files in ~/.aws. It
+obeys HTTPS_PROXY, HTTP_PROXY and NO_PROXY. For a cloud role, set NBDCTL_S3_ROLE to instance,
+container or web-identity.
 
 Examples:
-  nbdctl repo init s3://bucket/prod --key-file prod.key
-  nbdctl repo add offsite s3://bucket/prod       # for `nbdctl job` and `nbdctl volume restore`
-  nbdctl backup s3://bucket/prod --keep 'daily:14 weekly:8'
-  nbdctl repo list s3://bucket/prod
-  nbdctl restore s3://bucket/prod db --at 2026-12-18 --as db2
+  nbdctl repo add offsite s3://bucket/prod --key-file prod.key
+  nbdctl backup offsite db
+  nbdctl repo list offsite
+  nbdctl repo check offsite
+  nbdctl restore s3://bucket/prod --key-file prod.key         # after the loss of the cluster
 
 Exit codes:
   1   an object is damaged, a disk is full, or the command was interrupted
@@ -44,8 +47,7 @@ Exit codes:
   5   wrong key, credentials or certificate
   64  invalid option, variable or key file";
 
-/// The subcommands that can use the control API.
-pub(crate) const API_COMMANDS: [&str; 4] = ["add", "backups", "list", "remove"];
+const LOCATION_HELP: &str = "The location: s3://BUCKET/PREFIX, or a directory";
 
 const LIST_HINT: &str = "`nbdctl repo list REPO` shows all backups";
 
@@ -70,9 +72,10 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a repository and its key.
+    /// Create a repository and its key, without a cluster.
     #[command(after_help = init::HELP, alias = "create")]
     #[command(mut_arg("key_file", |arg| arg.help("The key file to create or to use")))]
+    #[command(mut_arg("path", |arg| arg.help(LOCATION_HELP)))]
     Init(Target),
     #[command(flatten)]
     Cluster(cluster::Command),
@@ -102,7 +105,7 @@ enum Command {
 /// The repository of a command.
 #[derive(Debug, clap::Args)]
 struct Target {
-    /// The repository: s3://BUCKET/PREFIX, or a directory.
+    /// The repository: its name in the cluster, s3://BUCKET/PREFIX, or a directory.
     #[arg(value_name = "REPO")]
     path: PathBuf,
 
@@ -160,22 +163,23 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 }
 
 impl Target {
-    async fn open(&self) -> Result<Repository, Failure> {
-        self.flags.open(&self.path).await
+    async fn open(&self, api_flags: &ApiFlags) -> Result<Repository, Failure> {
+        self.flags.open(&self.path, api_flags).await
     }
 }
 
 impl Selection {
-    async fn open(&self) -> Result<(Repository, Vec<ListedVolume>), Failure> {
-        self.open_with(true).await
+    async fn open(&self, api_flags: &ApiFlags) -> Result<(Repository, Vec<ListedVolume>), Failure> {
+        self.open_with(true, api_flags).await
     }
 
     /// Without `former_names`, a name means only the volumes whose newest backup has it.
     async fn open_with(
         &self,
         former_names: bool,
+        api_flags: &ApiFlags,
     ) -> Result<(Repository, Vec<ListedVolume>), Failure> {
-        let repository = self.repository.open().await?;
+        let repository = self.repository.open(api_flags).await?;
         let all = repository.volumes().await?;
         let mut chosen = BTreeMap::new();
         if self.names.is_empty() {

@@ -8,6 +8,7 @@ use nbd_copy::restore::{self, Options, Report};
 use serde_json::{Value, json};
 
 use crate::api::ApiFlags;
+use crate::copying::named::Answer;
 use crate::copying::{
     self, ChoiceFlags, CopyFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, print_json,
 };
@@ -25,13 +26,13 @@ If a volume exists and differs from the backup, nbdctl changes nothing, and the 
 
 Examples:
   nbdctl restore s3://bucket/prod --key-file prod.key     # the newest backup of each volume
-  nbdctl restore s3://bucket/prod db --at 2026-12-18 --as db2
+  nbdctl restore offsite db --at 2026-12-18 --as db2
   nbdctl restore s3://bucket/prod --label kubernetes/namespace=shop
   nbdctl restore /mnt/backups/monday
   nbdctl restore /mnt/backups/monday vol1 --overwrite
   nbdctl restore /mnt/backups/monday --check              # needs no cluster")]
 pub(crate) struct Args {
-    /// A repository, or a directory of images.
+    /// A repository by its name or location, or a directory of images.
     #[arg(value_name = "REPO|DIR")]
     source: PathBuf,
 
@@ -91,7 +92,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         print_json(api_flags, progress, &done.iter().map(|it| entry(it, action)).collect())
     };
     copying::run(progress, RESUME_MESSAGE, async {
-        let (options, source) = (&open(args).await?, args.source.display());
+        let (options, source) = (&open(args, api_flags).await?, args.source.display());
         if args.check {
             let Outcome { done, result } = restore::check(options, progress).await?;
             let (printed, count) = (print(&done, "verified"), done.len() as u64);
@@ -109,7 +110,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     })
 }
 
-async fn open(args: &Args) -> Result<Options, Failure> {
+async fn open(args: &Args, api_flags: &ApiFlags) -> Result<Options, Failure> {
     let mut options = Options {
         source: args.source.clone(),
         repository: None,
@@ -124,8 +125,13 @@ async fn open(args: &Args) -> Result<Options, Failure> {
         allow_unfinished: args.allow_unfinished,
     };
     options.check()?;
-    if !options.has_images() && args.repository.means_repository(&args.source)? {
-        options.repository = Some(args.repository.open(&args.source).await?);
+    if options.has_images() {
+        return Ok(options);
+    }
+    let (flags, source) = (&args.repository, &args.source);
+    let answer = flags.ask(source, api_flags).await?;
+    if matches!(answer, Answer::Known(_)) || flags.means_repository(source)? {
+        options.repository = Some(flags.open_after(source, answer).await?);
     }
     Ok(options)
 }

@@ -36,4 +36,5 @@ mod standing;
 mod summary;
 pub(super) mod systemd;
 
+pub(crate) use self::layout::offer_directory;
 pub(crate) use self::progress::own_cluster;

@@ -32,12 +32,16 @@ pub(crate) fn read(path: &Path) -> Result<Key, Failure> {
     Key::parse(&content).map_err(|error| unusable(&error))
 }
 
-/// Durably writes a new key that only its owner can read. Never replaces a file.
+/// Writes a new key into a new file.
 pub(crate) fn create(path: &Path) -> Result<Key> {
     let key = Key::generate();
+    write(path, &key).map(|()| key)
+}
+
+/// Durably writes a key that only its owner can read. Never replaces a file.
+pub(crate) fn write(path: &Path, key: &Key) -> Result<()> {
     whole_file::write(path, key.to_file().as_bytes(), Options::NEW_SECRET)
-        .with_context(|| format!("create the key file {}", path.display()))?;
-    Ok(key)
+        .with_context(|| format!("create the key file {}", path.display()))
 }
 
 pub(crate) fn remember(location: &Location, key_file: &Path) -> Result<()> {

@@ -9,6 +9,8 @@ use nbd_copy::{At, BackupChoice};
 use nbd_service::HumanDuration;
 
 use super::key_file;
+use super::named::{self, Answer};
+use crate::api::ApiFlags;
 use crate::failure::{Failure, NOT_ALLOWED, NOT_FOUND};
 use crate::shell;
 
@@ -34,8 +36,8 @@ impl ChoiceFlags {
 /// Flags of all commands that open a repository.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct RepositoryFlags {
-    /// The key of the repository. Default: the file that you gave to `nbdctl repo init` on this
-    /// machine.
+    /// The key of a repository that you name by its location. Default: the file with which you have
+    /// created it on this machine.
     #[arg(long, env = "NBDCTL_KEY_FILE", value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
 
@@ -54,18 +56,50 @@ impl RepositoryFlags {
             || path.join("repository.json").exists())
     }
 
-    pub(crate) async fn open(&self, path: &Path) -> Result<Repository, Failure> {
+    /// The name in the cluster that `path` may be. A repository that the flags open comes first.
+    pub(crate) fn possible_name<'a>(&self, path: &'a Path) -> Option<&'a str> {
+        let has_key = || self.key_path(&Location::Directory(path.to_owned())).is_some();
+        named::as_name(path).filter(|_| !(path.join("repository.json").exists() && has_key()))
+    }
+
+    /// Asks the cluster about `path`, unless that is clearly a location.
+    pub(crate) async fn ask(&self, path: &Path, api_flags: &ApiFlags) -> Result<Answer, Failure> {
+        match self.possible_name(path) {
+            Some(name) => named::ask(name, api_flags).await,
+            None => Ok(Answer::Unknown),
+        }
+    }
+
+    /// Opens a repository by its name in the cluster, or by its location.
+    pub(crate) async fn open(
+        &self,
+        path: &Path,
+        api_flags: &ApiFlags,
+    ) -> Result<Repository, Failure> {
+        self.open_after(path, self.ask(path, api_flags).await?).await
+    }
+
+    /// Like [`Self::open`], with the `answer` of [`Self::ask`].
+    pub(crate) async fn open_after(
+        &self,
+        path: &Path,
+        answer: Answer,
+    ) -> Result<Repository, Failure> {
+        let about_name = match answer {
+            Answer::Known(access) => return named::open(&access).await,
+            Answer::Unknown => "`nbdctl repo list` shows the names of the cluster".to_owned(),
+            Answer::Missing(failure) => {
+                format!("a name needs the cluster, but {}", failure.without_notes())
+            }
+        };
         let location = Location::from_path(path)?;
         let missing = || {
-            let init = shell::nbdctl("repo init", &[&location.to_string()]);
             let mut failure =
                 Failure::new(NOT_FOUND, format!("there is no repository at {location}"));
-            if path.components().count() == 1 {
-                failure = failure.hint(
-                    "this command takes a location, and no name. `nbdctl repo list` shows where \
-                     the cluster's repositories are",
-                );
+            if named::as_name(path).is_some() {
+                failure = failure.hint(&about_name);
             }
+            let init = shell::nbdctl("repo init", &[&location.to_string()]);
             failure.hint(format!("check the path, or create one with `{init} --key-file FILE`"))
         };
         let store = match location.open(self.ca_file.as_deref()) {

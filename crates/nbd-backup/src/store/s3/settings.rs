@@ -35,7 +35,7 @@ pub(in crate::store) struct Settings {
     /// PEM text in place of a file.
     pub(super) ca_certificates: Option<String>,
     /// A service reaches servers that its users do not, and must not pass their answers on.
-    pub(super) is_for_service: bool,
+    pub(in crate::store) is_for_service: bool,
     pub(super) retry_time: Duration,
     /// All credentials that were in use.
     secrets: Mutex<BTreeSet<String>>,

@@ -11,9 +11,10 @@ use nbd_backup::store::{Location, PortableSettings};
 use nbd_backup::{Id, Key};
 use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::questions::{Question, Reply, ask, ask_here};
+use super::creation::create_if_missing;
+use super::questions::{Question, Reply, ask, ask_here, too_slow};
 use super::reach::{CHECK_PATIENCE, Reach, other_checkers};
 use super::{Access, Entry, Repositories, Secrets, json_bytes, unknown};
 use crate::background::tasks::POLL_INTERVAL;
@@ -62,8 +63,21 @@ pub(crate) async fn add(
     let known = Entry::named(api, name).ok();
     let secrets = secrets_of(api, &request, known.as_ref())?;
     let access = Access::seal(api, location, &secrets)?;
-    let new =
-        Entry { id: try_out(&api.background, &access).await?, revision: rand::random(), access };
+    let deadline = began + TRIAL_TIME;
+    // A known name has backups somewhere, so a missing repository means a wrong location.
+    let creation = match request.create && known.is_none() {
+        true => create_if_missing(&api.background, &access, secrets).await,
+        false => Ok(false),
+    };
+    // Another control API may reach what this one cannot.
+    let tried = timeout_at(deadline + POLL_INTERVAL, try_out(&api.background, &access, deadline));
+    let id = match (tried.await, &creation) {
+        (Ok(Ok(id)), _) => id,
+        (_, Err(cause)) => return Err(unusable(&access, cause)),
+        (Ok(Err(error)), _) => return Err(error),
+        (Err(_), _) => return Err(unusable(&access, &too_slow(TRIAL_TIME))),
+    };
+    let new = Entry { id, revision: rand::random(), access };
     let store = |record: &mut Repositories| {
         match record.by_name.get(name) {
             Some(old) if is_same(api, old, &new) => return Ok(old.clone()),
@@ -96,6 +110,7 @@ pub(crate) async fn add(
         sleep(POLL_INTERVAL).await;
     }
     let (reach, mut view) = (Reach::of(api, &entry), entry.view(api, name));
+    view.created = creation == Ok(true);
     for peer in api.peers.names() {
         if reach.pending.contains(&peer) {
             view.warnings.push(format!("{peer} is still trying it: see `nbdctl repo list` later"));
@@ -157,14 +172,17 @@ fn secrets_of(
 }
 
 /// The ID that this control API finds, or else another one.
-async fn try_out(api: &Arc<Background>, access: &Access) -> Result<Id, ErrorResponse> {
-    let deadline = Instant::now() + TRIAL_TIME;
+async fn try_out(
+    api: &Arc<Background>,
+    access: &Access,
+    deadline: Instant,
+) -> Result<Id, ErrorResponse> {
     let cause = match ask_here(api, access.clone()).await {
         Ok(id) => return Ok(id),
         Err(cause) => cause,
     };
     let others = ask(api, other_checkers(api), access.clone(), deadline).await;
-    let mut causes = vec![format!("no control API can use {}: {cause}", access.location)];
+    let mut causes = vec![cause.clone()];
     for (peer, reply) in others {
         match reply {
             Ok(id) => return Ok(id),
@@ -172,7 +190,12 @@ async fn try_out(api: &Arc<Background>, access: &Access) -> Result<Id, ErrorResp
             Err(other) => causes.push(format!("{peer} reports: {other}")),
         }
     }
-    Err(ErrorResponse::new(ProblemType::Invalid, causes.join("; ")))
+    Err(unusable(access, &causes.join("; ")))
+}
+
+fn unusable(access: &Access, cause: &str) -> ErrorResponse {
+    let detail = format!("no control API can use {}: {cause}", access.location);
+    ErrorResponse::new(ProblemType::Invalid, detail)
 }
 
 /// Sealing the same secrets twice gives different bytes.

@@ -2,13 +2,13 @@
 
 use nbd_api::enrolment::Secret;
 use nbd_api::operation::{Operation, OperationKind, OperationState};
-use nbd_api::repository::{AddRepository, BackedUpVolume, Backup, Repository, RestoreVolume};
+use nbd_api::repository::*;
 
 use super::{Example, example, page, timestamp};
 
 const ID: &str = "5fd8b5ed7008119bd3f5a43a8b00a211";
 
-pub(super) fn examples() -> [Example; 6] {
+pub(super) fn examples() -> [Example; 7] {
     let (taken, size) = (timestamp().unwrap_or_default(), 1 << 30);
     let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
     let add = AddRepository {
@@ -18,6 +18,14 @@ pub(super) fn examples() -> [Example; 6] {
         variables: keys.map(|name| (name.to_owned(), Secret("...".into()))).into(),
         ca_certificates: None,
         replace: false,
+        create: false,
+    };
+    let access = RepositoryAccess {
+        location: add.location.clone(),
+        id: ID.into(),
+        key: Secret("...".into()),
+        variables: add.variables.clone(),
+        ca_certificates: None,
     };
     let repository = Repository {
         name: add.name.clone(),
@@ -25,6 +33,7 @@ pub(super) fn examples() -> [Example; 6] {
         id: ID.into(),
         reached_by: vec!["a".into(), "b".into()],
         warnings: Vec::new(),
+        created: false,
     };
     let restore = RestoreVolume { volume: "db".into(), ..RestoreVolume::default() };
     let operation = Operation {
@@ -44,6 +53,7 @@ pub(super) fn examples() -> [Example; 6] {
     [
         example("addRepository").sends(&add).gets(&repository),
         example("listRepositories").gets(&page(repository)),
+        named("getRepositoryAccess").gets(&access),
         named("removeRepository"),
         named("listBackedUpVolumes").gets(&page(volume)),
         named("listBackups").with("volume", "db").gets(&page(backup)),

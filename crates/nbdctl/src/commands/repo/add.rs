@@ -1,20 +1,23 @@
 //! `nbdctl repo add`: gives a repository, its key and its credentials to the cluster.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{self, Path};
 
 use nbd_api::enrolment::Secret;
 use nbd_api::repository::{AddRepository, Repository};
 use nbd_backup::store::{Location, portable_settings, refuse_remote};
+use nbd_copy::export::directory_of;
+use nbd_service::exit::USAGE;
 use nbd_service::stderr;
 
 use super::Target;
-use super::init::check_outside_data;
+use super::init::{check_key_is_outside, check_outside_data};
 use crate::api::requests;
+use crate::commands::setup;
 use crate::copying::key_file;
-use crate::failure::Failure;
+use crate::failure::{Failure, NOT_ALLOWED};
 use crate::human;
 use crate::output::{CommandContext, print_warnings, terminal};
 
@@ -30,8 +33,10 @@ const KEY_ADVICE: &str =
 The cluster gets the key, and the settings for S3 from your variables or profile. The control APIs
 try them first. A directory must have the same path on their machines.
 
+If the location has no repository, the cluster creates one. The bucket, or the parent of the
+directory, must exist. A missing key file gets a new key.
+
 Examples:
-  nbdctl repo init s3://bucket/prod --key-file prod.key
   nbdctl repo add offsite s3://bucket/prod --key-file prod.key
   nbdctl repo add offsite s3://bucket/prod --replace          # new credentials")]
 pub(super) struct Args {
@@ -54,54 +59,98 @@ pub(super) struct Args {
 pub(super) fn run(mut context: CommandContext, args: &Args) -> Result<(), Failure> {
     let Target { path, flags } = &args.repository;
     let location = Location::from_path(path)?;
-    if let Location::Directory(dir) = &location {
-        check_outside_data(dir).map_err(Failure::usage)?;
-    }
     let key_path = match flags.require_key_path(&location) {
         // The cluster keeps the key that it has.
         Err(_) if args.replace => None,
-        found => Some(found?),
+        found => Some(found.map_err(|it| it.hint("for a new repository, name a new file"))?),
     };
-    let request = request(args, &location, key_path.as_deref())?;
-    let server = &context.client.settings().server;
-    if !server.is_https() && !server.is_loopback() {
-        print_warnings(&[format!(
-            "{server} has no TLS, so others on the network can read the key and the credentials"
-        )]);
-        terminal::confirm("Send them?", args.yes)?;
+    let request = request(&args.name, &args.repository)?;
+    let mut request = AddRepository { replace: args.replace, create: !args.replace, ..request };
+    confirm_plain(&context, args.yes)?;
+    // The key comes first, so that a crash cannot leave a repository without one.
+    let new_key = flags.key_file.as_deref().filter(|path| request.create && !path.exists());
+    if let Some(path) = new_key {
+        refuse_remote(path)?;
+        if let Location::Directory(dir) = &location {
+            check_key_is_outside(dir, path)?;
+        }
+        key_file::create(path)?;
     }
-    let reply = context.client.send(&requests::add_repository(&request))?;
+    request.key = key_path.as_deref().map(key_text).transpose()?;
+    if let (Location::Directory(dir), true) = (&location, request.create) {
+        setup::offer_directory(dir, context.client.settings());
+    }
+    let sent = context.client.send(&requests::add_repository(&request));
+    let reply = sent.map_err(|failure| explain(failure, new_key))?;
     context.out.print_response(&reply, |_, added: &Repository| {
         let (name, location) = (human::name(&added.name), human::visible(&added.location));
-        format!("repository {name} is ready at {location}\n{KEY_ADVICE}\n")
+        let state = if added.created { "is new, empty and ready" } else { "is ready" };
+        format!("repository {name} {state} at {location}\n{KEY_ADVICE}\n")
     })?;
     if context.out.is_json() {
         stderr::print_line(KEY_ADVICE);
     }
-    print_warnings(&reply.value()?.warnings);
+    let added = reply.value()?;
+    if let Some(path) = key_path.filter(|_| added.created) {
+        // The name needs no key, so a failure costs only a flag.
+        let _ = key_file::remember(&location, &path);
+    }
+    print_warnings(&added.warnings);
     Ok(())
 }
 
-fn request(
-    args: &Args,
-    location: &Location,
-    key_path: Option<&Path>,
+/// Deletes a new key that the cluster has refused, because it would pass for the right one. After
+/// other failures, the cluster may have created a repository with it.
+fn explain(failure: Failure, new_key: Option<&Path>) -> Failure {
+    let Some(path) = new_key else { return failure };
+    if ![USAGE, NOT_ALLOWED].contains(&failure.code()) || fs::remove_file(path).is_err() {
+        return failure.note(format!("keep the new key {} for the next attempt", path.display()));
+    }
+    failure.hint(format!("{} does not exist; an existing repository needs its key", path.display()))
+}
+
+pub(super) fn confirm_plain(context: &CommandContext, yes: bool) -> Result<(), Failure> {
+    let server = &context.client.settings().server;
+    if server.is_https() || server.is_loopback() {
+        return Ok(());
+    }
+    print_warnings(&[format!(
+        "{server} has no TLS, so others on the network can read the key and the credentials"
+    )]);
+    terminal::confirm("Send them?", yes)
+}
+
+pub(super) fn key_text(path: &Path) -> Result<Secret, Failure> {
+    key_file::read(path).map(|key| Secret(key.to_file()))
+}
+
+/// The request for an existing repository, without its key.
+pub(super) fn request(
+    name: &str,
+    Target { path, flags }: &Target,
 ) -> Result<AddRepository, Failure> {
+    let location = Location::from_path(path)?;
     let mut request = AddRepository {
-        name: args.name.clone(),
+        name: name.to_owned(),
         location: location.to_string(),
-        key: key_path.map(key_file::read).transpose()?.map(|key| Secret(key.to_file())),
+        key: None,
         variables: BTreeMap::new(),
         ca_certificates: None,
-        replace: args.replace,
+        replace: false,
+        create: false,
     };
-    match location {
-        Location::Directory(directory) => request.location = absolute(directory)?,
+    match &location {
+        Location::Directory(directory) => {
+            request.location = absolute(directory)?;
+            // A new directory would be where its parent is.
+            let nearest = if directory.exists() { directory } else { directory_of(directory) };
+            check_outside_data(nearest).map_err(Failure::usage)?;
+        }
         Location::S3 { .. } => {
             let settings = portable_settings(&request.location)?;
             let variables = settings.variables.into_iter();
             request.variables = variables.map(|(name, value)| (name, Secret(value))).collect();
-            let named = args.repository.flags.ca_file.as_deref().map(read_certificates);
+            let named = flags.ca_file.as_deref().map(read_certificates);
             request.ca_certificates = named.transpose()?.or(settings.ca_certificates);
         }
     }

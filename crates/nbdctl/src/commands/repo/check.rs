@@ -35,7 +35,7 @@ pub(super) async fn run(
     api_flags: &ApiFlags,
     progress: &ProgressDisplay,
 ) -> Result<(), Failure> {
-    let (repository, volumes) = args.selection.open().await?;
+    let (repository, volumes) = args.selection.open(api_flags).await?;
     let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
     let share = args.read_data.unwrap_or(0.0);
     let mut has_read_chunks = share > 0.0;

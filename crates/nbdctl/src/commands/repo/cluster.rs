@@ -1,18 +1,24 @@
 //! The commands of `nbdctl repo` that ask the cluster, and name a repository as it does.
 
+use std::path::{Path, PathBuf};
+
 use clap::Subcommand;
 use nbd_api::Timestamp;
 use nbd_api::repository::Repository;
+use nbd_backup::Key;
 
 use super::add;
 use crate::api::{ApiFlags, ListScope, requests};
-use crate::failure::Failure;
+use crate::copying::{is_stream, key_file};
+use crate::failure::{CONFLICT, Failure};
 use crate::output::{Cell, Column, CommandContext, Output, Style, print_warnings};
 use crate::{human, shell};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Let the cluster use an existing repository, for jobs and restores.
+    /// Give the cluster a repository under a name. Creates a missing one.
+    #[command(mut_arg("path", |arg| arg.help(super::LOCATION_HELP).value_name("LOCATION")))]
+    #[command(mut_arg("key_file", |arg| arg.help("The key file to create or to use")))]
     Add(add::Args),
     /// List the volumes in a repository of the cluster, or the backups of one. Needs no key.
     #[command(after_help = "Examples:\n  nbdctl repo backups offsite\n  \
@@ -22,6 +28,15 @@ pub(super) enum Command {
         repo_name: String,
         /// List the backups of this volume, newest first.
         volume: Option<String>,
+    },
+    /// Save the key of a repository of the cluster in a file.
+    #[command(after_help = "Example:\n  nbdctl repo key offsite prod.key\n\n\
+                            If the file has another key, the exit code is 3.")]
+    Key {
+        /// A name from `nbdctl repo list`.
+        repo_name: String,
+        /// The new key file, or - for standard output.
+        file: PathBuf,
     },
     /// Take a repository and its key from the cluster. The backups stay.
     #[command(after_help = "Example:\n  nbdctl repo remove offsite\n\n\
@@ -69,12 +84,27 @@ pub(super) fn run(command: &Command, api_flags: &ApiFlags) -> Result<(), Failure
             }
             Ok(())
         }
+        Command::Key { repo_name, file } => save_key(context, repo_name, file),
         Command::Remove { repo_name } => {
             context.client.send(&requests::remove_repository(repo_name))?;
             let name = human::name(repo_name);
             context.out.print_message(&format!("repository {name} removed; its backups stay"))
         }
     }
+}
+
+fn save_key(mut context: CommandContext, name: &str, file: &Path) -> Result<(), Failure> {
+    let text = context.client.ask(&requests::repository_access(name))?.key.0;
+    if is_stream(file) {
+        return context.out.print(&text);
+    }
+    let shown = human::visible(&file.display().to_string());
+    if !file.exists() {
+        key_file::write(file, &Key::parse(text.as_bytes())?)?;
+    } else if !key_file::read(file).is_ok_and(|present| present.to_file() == text) {
+        return Err(Failure::new(CONFLICT, format!("{shown} exists: name a new file")));
+    }
+    context.out.print_message(&format!("{shown} has the key; keep it outside the cluster"))
 }
 
 fn backup_row(out: &Output, name: &str, time: Timestamp, size: u64) -> Vec<Cell> {

@@ -108,7 +108,7 @@ impl PruneArgs {
         api_flags: &ApiFlags,
         progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
-        let (repository, volumes) = self.selection.open_with(false).await?;
+        let (repository, volumes) = self.selection.open_with(false, api_flags).await?;
         let named = self.job.clone().map(JobFilter::Named);
         let mut options = PruneOptions {
             job: named.or_else(|| self.unknown_job.then_some(JobFilter::Unknown)),
@@ -189,7 +189,7 @@ impl ForgetArgs {
         api_flags: &ApiFlags,
         progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
-        let repository = self.repository.open().await?;
+        let repository = self.repository.open(api_flags).await?;
         let (name, state, mut reports) = (&self.volume, state_directory().ok(), Vec::new());
         for (volume, forget) in self.find(&repository).await? {
             let options = PruneOptions { forget, forget_all: self.all, ..Default::default() };
@@ -244,7 +244,7 @@ impl UnlockArgs {
         api_flags: &ApiFlags,
         progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
-        let (repository, volumes) = self.selection.open().await?;
+        let (repository, volumes) = self.selection.open(api_flags).await?;
         let mut removed = 0;
         for volume in &volumes {
             removed += repository.unlock(volume.id).await?;

@@ -49,7 +49,7 @@ pub(super) async fn run(
     let raw = Options::raw(export_name(volume)?, file.clone());
     let options = Options { overwrite: *overwrite, zero_damaged: choice.zero_damaged, ..raw };
     export::check_target(&options, progress)?;
-    let repository = args.repository.open().await?;
+    let repository = args.repository.open(api_flags).await?;
     let backup = choice.require(&repository, &[volume], progress).await?.remove(0);
     let zeroed = with_leases(progress, async |leases| {
         let image = BackupImage::leased(&repository, &backup, choice.zero_damaged, &leases).await?;

@@ -1,12 +1,11 @@
 //! `nbdctl repo init`.
 
-use std::fs::DirEntry;
+use std::env;
 use std::path::{self, Path};
-use std::{env, io};
 
 use anyhow::Context as _;
-use nbd_backup::store::{Location, refuse_remote};
-use nbd_backup::{Id, Repository};
+use nbd_backup::Repository;
+use nbd_backup::store::{Location, is_unused, refuse_remote};
 use nbd_copy::export::directory_of;
 use serde_json::json;
 
@@ -40,14 +39,20 @@ pub(super) async fn run(
     if Repository::exists(&*store).await? {
         return Err(Failure::new(CONFLICT, format!("a repository already exists at {location}")));
     }
-    if existing_key.is_none() && store.list_directories("").await?.iter().any(|it| is_volume(it)) {
+    // With volumes, it is a repository that has lost its header.
+    let has_volumes = Repository::has_volumes(&*store).await?;
+    if existing_key.is_none() && has_volumes {
         let message = format!("{location} has backups, but has lost its repository.json");
         return Err(
             Failure::new(CONFLICT, message).hint("name their key, to repair the repository")
         );
     }
     if let Location::Directory(dir) = &location {
-        check_directory(dir, key_path)?;
+        check_key_is_outside(dir, key_path)?;
+        if !has_volumes && !is_unused(dir).with_context(|| format!("list {}", dir.display()))? {
+            let message = format!("{} is not empty", dir.display());
+            return Err(Failure::new(CONFLICT, message).hint("name a new directory"));
+        }
         // Scripts of earlier releases may have mounted a lasting disk there.
         if let Err(risk) = check_outside_data(dir) {
             progress.warn(&format!("warning: {risk}"));
@@ -87,29 +92,11 @@ pub(super) fn check_outside_data(dir: &Path) -> Result<(), String> {
     }
 }
 
-fn is_volume(directory: &str) -> bool {
-    directory.parse::<Id>().is_ok()
-}
-
-/// Even an empty disk or share has directories such as `lost+found`, `.snapshot` and `#recycle`.
-fn is_of_file_server(dir: &Path, name: &str) -> bool {
-    (name == "lost+found" || name.starts_with(['.', '@', '#', '$'])) && dir.join(name).is_dir()
-}
-
-fn check_directory(dir: &Path, key_path: &Path) -> Result<(), Failure> {
-    let about = || format!("list {}", dir.display());
-    let resolved = dir.canonicalize().with_context(about)?;
-    if directory_of(key_path).canonicalize().is_ok_and(|it| it.starts_with(resolved)) {
+pub(super) fn check_key_is_outside(dir: &Path, key_path: &Path) -> Result<(), Failure> {
+    let both = dir.canonicalize().ok().zip(directory_of(key_path).canonicalize().ok());
+    if both.is_some_and(|(dir, of_key)| of_key.starts_with(dir)) {
         return Err(Failure::usage("a key within the repository would protect nothing")
             .hint("give --key-file a path outside the repository"));
-    }
-    let name = |entry: io::Result<DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
-    let names: io::Result<Vec<_>> = dir.read_dir().and_then(|entries| entries.map(name).collect());
-    let names = names.with_context(about)?;
-    // A directory with volumes is a repository that has lost its header.
-    if !names.iter().any(|it| is_volume(it)) && !names.iter().all(|it| is_of_file_server(dir, it)) {
-        let message = format!("{} is not empty", dir.display());
-        return Err(Failure::new(CONFLICT, message).hint("name a new directory"));
     }
     Ok(())
 }

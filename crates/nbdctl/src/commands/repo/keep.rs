@@ -34,7 +34,7 @@ pub(super) async fn run(
     api_flags: &ApiFlags,
     progress: &ProgressDisplay,
 ) -> Result<(), Failure> {
-    let repository = args.repository.open().await?;
+    let repository = args.repository.open(api_flags).await?;
     for &id in &args.ids {
         let Some(volume) = repository.locate(id).await? else {
             let message = format!("the repository has no backup {id}");

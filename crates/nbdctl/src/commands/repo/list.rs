@@ -20,13 +20,13 @@ Only the rules of its JOB in its CLUSTER let a backup expire. `nbdctl backup` ha
 
 Examples:
   nbdctl repo list                    # the repositories of the cluster; see also `repo backups`
-  nbdctl repo list s3://bucket/prod
+  nbdctl repo list offsite
   nbdctl repo list /mnt/repo db --json";
 
 /// Flags of `nbdctl repo list`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The repository: s3://BUCKET/PREFIX, or a directory.
+    /// The repository: its name in the cluster, s3://BUCKET/PREFIX, or a directory.
     #[arg(value_name = "REPO")]
     path: Option<PathBuf>,
 
@@ -52,7 +52,7 @@ pub(super) async fn run(
     progress: &ProgressDisplay,
 ) -> Result<(), Failure> {
     let mut out = CommandContext::new(api_flags)?.out;
-    let (_, volumes) = selection.open().await?;
+    let (_, volumes) = selection.open(api_flags).await?;
     let backups = volumes.iter().flat_map(|it| it.listing.backups.iter().map(move |one| (it, one)));
     if out.is_json() {
         print_json(api_flags, progress, &backups.map(entry).collect())?;

@@ -25,9 +25,11 @@ use crate::output::CommandContext;
 /// Flags of `nbdctl repo mount`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Needs root, but no cluster. Only the data that you read is downloaded. The backup never changes.
+Needs root, and a cluster only for a name. Only the data that you read is downloaded. The backup
+never changes.
 
 Examples:
+  sudo nbdctl repo mount offsite db /mnt
   sudo -E nbdctl repo mount s3://bucket/prod db /mnt --at 2027-01-03
   sudo nbdctl repo mount /srv/repo vm1 /mnt --partition 2 --key-file prod.key
   sudo nbdctl umount /mnt")]
@@ -51,7 +53,7 @@ pub(super) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let directory = args.point.directory()?;
     boot::refuse_other(&directory, None)?;
     let (socket, other_end) = UnixStream::pair().context("create a socket")?;
-    let server = Server::start(&args.source, other_end)?;
+    let server = Server::start(&args.source, other_end, api_flags)?;
     let is_new = mount(args, &server, socket, &directory);
     if !matches!(is_new, Ok(true)) {
         server.wait_for_end();

@@ -49,7 +49,7 @@ pub(super) fn run(
         let mut signals = StopSignals::install().context("watch for signals")?;
         let leases = Leases::default();
         let result = tokio::select! {
-            result = listen(args, &leases, &mut out, progress) => result,
+            result = listen(args, api_flags, &leases, &mut out, progress) => result,
             _ = signals.next() => Ok(()),
         };
         leases.end().await;
@@ -62,11 +62,12 @@ pub(super) fn run(
 
 async fn listen(
     args: &Args,
+    api_flags: &ApiFlags,
     leases: &Leases,
     out: &mut Output,
     progress: &ProgressDisplay,
 ) -> Result<(), Failure> {
-    let exports = find_exports(&args.selection).await?.with_leases(leases.clone());
+    let exports = find_exports(&args.selection, api_flags).await?.with_leases(leases.clone());
     let listener = TcpListener::bind(args.listen).await.map_err(|error| {
         Failure::new(FAILED, format!("cannot listen on {}: {error}", args.listen))
             .hint("choose another address with --listen")
@@ -80,8 +81,8 @@ async fn listen(
     match serve(listener, exports, warn).await {}
 }
 
-async fn find_exports(selection: &Selection) -> Result<Exports, Failure> {
-    let (repository, volumes) = selection.open().await?;
+async fn find_exports(selection: &Selection, api_flags: &ApiFlags) -> Result<Exports, Failure> {
+    let (repository, volumes) = selection.open(api_flags).await?;
     let (mut exports, mut code) = (Exports::new(repository), NOT_FOUND);
     for volume in volumes {
         for damage in &volume.listing.damaged {

@@ -1,15 +1,16 @@
 //! Where the files of a machine or client are.
 
 use std::env;
-use std::fs::{File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use nbd_backup::store::is_unused;
 
 use super::files::{self, Account};
-use super::systemd;
-use crate::api::user_file;
+use super::{own_cluster, systemd};
+use crate::api::{Settings, user_file};
 use crate::failure::{CONFLICT, Failure};
 
 /// Root's TLS directory on a client, below that of the machine.
@@ -117,6 +118,19 @@ impl Layout {
         let certificates = holders.map(|name| self.tls().join(name).join(nbd_tls::files::CA_CERT));
         let mut paths = settings.into_iter().chain(certificates).chain([self.tls().join("ca")]);
         paths.find(|path| path.exists()).map_or(Ok(()), |path| Err(other_cluster(&path)))
+    }
+}
+
+/// Gives a new or empty directory to the services of this machine, which cannot write where only
+/// root may. After a failure, they report what they lack.
+pub(crate) fn offer_directory(path: &Path, settings: &Settings) {
+    let Ok(layout) = Layout::of_machine(None) else { return };
+    let is_own = settings.config == layout.nbdctl_file() && own_cluster(settings).is_some();
+    if let (true, Ok(Some(Account { user, group }))) = (is_own, layout.account()) {
+        let _ = fs::create_dir(path);
+        if is_unused(path).unwrap_or(false) {
+            let _ = chown(path, Some(user), Some(group));
+        }
     }
 }
 

@@ -92,7 +92,7 @@ fn bad_input_changes_nothing() {
         ("repo add new repo --key-file other.key", 64, "key"),
         ("repo add offsite repo --key-file other.key --replace", 64, "key"),
         ("repo add new repo --key-file lost.key", 64, "lost.key"),
-        ("repo add new missing --key-file key", 64, "missing"),
+        ("repo add new missing/repo --key-file key", 64, "missing"),
         ("repo add a/b repo", 64, "the name"),
         ("repo add offsite other", 3, "--replace"),
         ("repo remove offsite", 3, "nightly"),
@@ -118,7 +118,7 @@ fn bad_input_changes_nothing() {
         shell.prints(line, code, cause);
     }
     assert_eq!(state(), before);
-    assert!(!shell.path("missing").exists());
+    assert!(!shell.path("missing").exists() && !shell.path("lost.key").exists());
 }
 
 #[test]

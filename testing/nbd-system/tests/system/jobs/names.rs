@@ -1,6 +1,9 @@
 //! The commands that take a repository or a job by its name in the cluster.
 
+use std::fs;
+
 use super::support::Site;
+use crate::support::content::assert_same_file;
 
 #[test]
 fn job_set_changes_only_the_given_settings() {
@@ -26,4 +29,55 @@ fn job_set_changes_only_the_given_settings() {
     shell.prints("job show nightly", 0, "daily:14");
     let was = "job add nightly --repo offsite --every 2d --keep daily:14\n";
     shell.prints("job add nightly --repo offsite --at 02:00 --replace", 0, was);
+}
+
+#[test]
+fn an_admin_needs_only_the_name_of_a_repository() {
+    let (_site, shell) = Site::start();
+    shell.prints("repo add offsite repo --key-file key", 0, "is new");
+    shell.prints("repo add offsite repo --key-file key", 0, "is ready");
+    shell.import("image", 1, "db --create");
+    shell.run("job add nightly --repo offsite --every 7d");
+    shell.run("job run nightly --wait");
+    fs::rename(shell.path("key"), shell.path("lost")).unwrap();
+
+    let ids = shell.column("repo list offsite", "id");
+    for line in [
+        "repo check offsite --read-data 100%",
+        &format!("repo keep offsite {}", ids[0]),
+        "repo prune offsite --keep last:1",
+        "repo unlock offsite --yes",
+        "repo export offsite db exported",
+        "restore offsite db --as copy",
+        "repo key offsite saved",
+        "repo key offsite saved",
+    ] {
+        shell.run(line);
+    }
+    assert_same_file(&shell.path("exported"), &shell.path("image"));
+    assert_same_file(&shell.path("saved"), &shell.path("lost"));
+    shell.assert_content("copy", "image");
+    shell.prints("repo key offsite image", 3, "exists");
+    shell.prints("repo check typo", 2, "nbdctl repo list");
+
+    // A path that works keeps its meaning.
+    shell.run("repo init offsite --key-file other.key");
+    assert!(shell.column("repo list offsite", "id").is_empty());
+}
+
+#[test]
+fn repo_add_creates_nothing_over_other_files() {
+    let (_site, shell) = Site::start();
+    fs::create_dir(shell.path("home")).unwrap();
+    fs::write(shell.path("home/letter"), "").unwrap();
+    shell.prints("repo add offsite home --key-file key", 64, "other files");
+    shell.prints("repo add offsite new", 64, "--key-file");
+    shell.run("repo add offsite repo --key-file key");
+    shell.prints("repo add offsite typo --key-file key --replace", 64, "typo");
+    assert!(!shell.path("typo").exists() && !shell.path("new").exists());
+
+    shell.run("volume create db --size 1MiB");
+    shell.run("backup repo");
+    fs::remove_file(shell.path("repo/repository.json")).unwrap();
+    shell.prints("repo add again repo --key-file new.key", 64, "repository.json");
 }

@@ -70,6 +70,8 @@ fn a_project_restores_only_its_own_backups_within_its_quota() {
         for line in [
             "repo add mine repo",
             "repo remove offsite",
+            "repo key offsite stolen",
+            "repo check offsite",
             "job add mine --repo offsite --every 1h",
             "job list",
             "job run nightly",

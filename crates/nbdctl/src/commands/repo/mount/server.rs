@@ -16,11 +16,16 @@ use nbd_service::shutdown::StopSignals;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::api::ApiFlags;
 use crate::commands::attach;
 use crate::commands::mount::wait_briefly;
 use crate::commands::repo::Target;
 use crate::copying::ProgressDisplay;
+use crate::copying::named::Answer;
 use crate::failure::{FAILED, Failure};
+
+/// Gives the server the secrets of a repository of the cluster. All users can read its arguments.
+const ACCESS_VARIABLE: &str = "NBDCTL_REPOSITORY_ACCESS";
 
 /// The flags that choose the backup.
 #[derive(Debug, clap::Args)]
@@ -69,10 +74,23 @@ impl Source {
 
 impl Server {
     /// Starts a server on `socket`, and waits until it is ready.
-    pub(super) fn start(source: &Source, socket: UnixStream) -> Result<Self, Failure> {
+    pub(super) fn start(
+        source: &Source,
+        socket: UnixStream,
+        api_flags: &ApiFlags,
+    ) -> Result<Self, Failure> {
+        let Target { path, flags } = &source.repository;
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        let access = match runtime.context("start threads")?.block_on(flags.ask(path, api_flags))? {
+            Answer::Known(access) => json!(access).to_string(),
+            Answer::Missing(failure) if !path.exists() && flags.key_file.is_none() => {
+                return Err(failure);
+            }
+            Answer::Unknown | Answer::Missing(_) => String::new(),
+        };
         // With this command's own output, the server would keep a script waiting for its end.
         let spawned = source.command().and_then(|mut command| {
-            command.stdin(OwnedFd::from(socket));
+            command.env(ACCESS_VARIABLE, access).stdin(OwnedFd::from(socket));
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
         });
         let mut child = spawned.context("start the server")?;
@@ -132,7 +150,9 @@ pub(crate) fn run(source: &Source) -> Result<(), Failure> {
 }
 
 async fn serve(source: &Source, leases: &Leases) -> Result<(), Failure> {
-    let (repository, progress) = (source.repository.open().await?, ProgressDisplay::new(true));
+    let (Target { path, flags }, progress) = (&source.repository, ProgressDisplay::new(true));
+    let access = env::var(ACCESS_VARIABLE).ok().and_then(|json| serde_json::from_str(&json).ok());
+    let repository = flags.open_after(path, access.map_or(Answer::Unknown, Answer::Known)).await?;
     let choice = BackupChoice { at: source.at, zero_damaged: false };
     let backup = choice.require(&repository, &[source.volume.as_str()], &progress).await?.remove(0);
     let lease = leases.take(&repository, &backup).await?;
