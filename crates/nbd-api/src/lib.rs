@@ -61,6 +61,7 @@ pub mod project;
 pub mod receiver;
 pub mod repository;
 pub mod restart;
+pub mod saved_settings;
 pub mod session;
 pub mod settings;
 pub mod shard;

@@ -29,6 +29,8 @@ pub(crate) enum Role {
     Manifest,
     /// The record of a run.
     Run,
+    /// The settings of a cluster.
+    Settings,
 }
 
 /// A range of a pack.
@@ -62,6 +64,7 @@ impl Role {
             Self::Index(number) => (b'I', number),
             Self::Manifest => (b'M', 0),
             Self::Run => (b'R', 0),
+            Self::Settings => (b'S', 0),
         };
         let mut data = [letter; 9];
         data[1..].copy_from_slice(&number.to_be_bytes());
@@ -74,7 +77,7 @@ impl Role {
             Self::Chunk(number) => number / SECTION_CHUNKS,
             Self::Page(number) => number / (SECTION_CHUNKS / PAGE_CHUNKS),
             Self::Index(number) => number,
-            Self::Manifest | Self::Run => 0,
+            Self::Manifest | Self::Run | Self::Settings => 0,
         }
     }
 
@@ -82,7 +85,7 @@ impl Role {
         match self {
             Self::Chunk(_) => to_usize(CHUNK_BYTES),
             Self::Page(_) => to_usize(PAGE_CHUNKS) * ENTRY_BYTES,
-            Self::Index(_) | Self::Run => INDEX_BYTES_MAX,
+            Self::Index(_) | Self::Run | Self::Settings => INDEX_BYTES_MAX,
             Self::Manifest => MANIFEST_BYTES_MAX,
         }
     }

@@ -8,12 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::error::catch_damage;
-use crate::id::from_hex;
 use crate::limits::format::VERSION;
 use crate::piece::Role;
-use crate::repository::{read_sealed, seal};
-use crate::{Backup, Id, LiveVolume, PruneOptions, Repository, Result, Settings, VolumeId};
+use crate::series::Series;
+use crate::{Backup, LiveVolume, PruneOptions, Repository, Result, Settings, VolumeId};
 
 /// The volumes that had backups when a run looked, and that its cluster may have deleted since.
 #[derive(Debug)]
@@ -59,25 +57,12 @@ impl Repository {
         Ok(Census { repository: self, cluster, last_manifests, kept: Vec::new() })
     }
 
-    /// The paths of a cluster's records, oldest first, and what the last one says.
-    async fn records(&self, cluster: &str) -> Result<(Vec<(u64, String)>, Record)> {
-        let prefix = self.records_prefix(cluster);
-        let number = |path: &str| {
-            let (number, id) = path.strip_prefix(&prefix)?.split_once('-')?;
-            id.parse::<Id>().ok()?;
-            from_hex(number).map(u64::from_be_bytes)
-        };
-        let objects = self.store.list("runs").await?.into_iter();
-        let mut paths = Vec::from_iter(objects.filter_map(|it| Some((number(&it.path)?, it.path))));
-        paths.sort_unstable();
-        let Some((_, path)) = paths.last() else { return Ok((paths, Record::default())) };
+    /// The records of a cluster, and what the last one says.
+    async fn records(&self, cluster: &str) -> Result<(Series<'_>, Record)> {
+        let series = Series::of(self, "runs", Role::Run, cluster).await?;
         // Without a sound record, all volumes count as existing.
-        let record = read_sealed(&*self.store, &self.key, path, Role::Run).await;
-        Ok((paths, catch_damage(record)?.unwrap_or_default()))
-    }
-
-    fn records_prefix(&self, cluster: &str) -> String {
-        format!("runs/{}-", self.key.hash("cluster", cluster))
+        let record = series.read_if_sound().await?.unwrap_or_default();
+        Ok((series, record))
     }
 }
 
@@ -130,7 +115,7 @@ impl Census<'_> {
     /// The store fails.
     pub async fn record(self, all: &[LiveVolume]) -> Result<Vec<(VolumeId, String, Settings)>> {
         let Self { repository, cluster, last_manifests, kept } = self;
-        let (paths, previous) = repository.records(cluster).await?;
+        let (series, previous) = repository.records(cluster).await?;
         // A restore can move a volume from its own directory into an older one.
         let mut latest = BTreeMap::new();
         for last in last_manifests.values() {
@@ -162,16 +147,7 @@ impl Census<'_> {
         if deleted == previous.deleted {
             return Ok(names);
         }
-        let number = paths.last().map_or(0, |(number, _)| number.saturating_add(1));
-        let path = format!("{}{number:016x}-{}", repository.records_prefix(cluster), Id::random());
-        let record = Record { version: VERSION, deleted };
-        repository.store.put(&path, seal(&repository.key, &path, Role::Run, &record)?).await?;
-        // The credentials may forbid deletions. Only the last record counts anyway.
-        for (_, path) in paths.iter().rev() {
-            if repository.store.delete(path).await.is_err() {
-                break;
-            }
-        }
+        series.replace(&Record { version: VERSION, deleted }).await?;
         Ok(names)
     }
 }

@@ -1,6 +1,7 @@
 //! The work that needs no request. Shard 0 has its records, and leases say who does it.
 //!
 //! - `repositories`, `jobs`, `restores`: the cluster's own backups, which run in `copies`.
+//! - `saved_settings`: stores the settings of the cluster beside its backups.
 //! - `notifications`: sends the problems of health to receivers.
 //! - `tasks`: starts a task for each entry of a record, and stops work whose lease is lost.
 //! - `health`, `operations`: add this work to the warnings and the operations of the cluster.
@@ -12,6 +13,7 @@ pub(crate) mod notifications;
 pub(crate) mod operations;
 pub(crate) mod repositories;
 pub(crate) mod restores;
+mod saved_settings;
 mod tasks;
 
 use std::ops::Deref;

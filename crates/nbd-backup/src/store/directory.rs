@@ -190,10 +190,10 @@ fn is_foreign(name: &str) -> bool {
     !name.starts_with(is_plain) || !name.chars().all(|c| is_plain(c) || "-._#".contains(c))
 }
 
-/// Below `VOLUME/KIND` and `runs`, the format has only directories with hexadecimal names.
+/// Below `VOLUME/KIND`, `runs` and `settings`, the format has only hexadecimal directories.
 fn may_hold_objects(directory: &Path) -> bool {
     let is_hexadecimal = |name: &[u8]| name.iter().all(u8::is_ascii_hexdigit);
-    let depth = if directory.starts_with("runs") { 1 } else { 2 };
+    let depth = if ["runs", "settings"].iter().any(|it| directory.starts_with(it)) { 1 } else { 2 };
     directory.iter().skip(depth).all(|name| is_hexadecimal(name.as_encoded_bytes()))
 }
 

@@ -30,6 +30,10 @@ pub(crate) use self::runner::run;
 pub(crate) use self::views::{get, list, operations};
 use crate::service::state::Api;
 
+pub(super) fn settings(api: &Api) -> Vec<nbd_api::job::JobSettings> {
+    api.stored::<Jobs>().jobs.iter().map(|job| job.settings.clone()).collect()
+}
+
 /// The names of the jobs that use a repository.
 pub(crate) fn using(api: &Api, repository: &str) -> Vec<String> {
     api.stored::<Jobs>().using(repository).map(|job| job.name().to_owned()).collect()

@@ -69,6 +69,13 @@ fn purpose(name: &str) -> String {
     format!("receiver {name}")
 }
 
+/// The requests that have added the receivers. Leaves out those of a lost sealing key.
+pub(super) fn settings(api: &Background) -> Vec<nbd_api::receiver::AddReceiver> {
+    let record = api.stored::<Notifications>();
+    let all = record.receivers.iter();
+    all.filter_map(|(name, it)| api.unseal(&purpose(name), &it.settings).ok()).collect()
+}
+
 fn has_receivers(api: &Background) -> bool {
     !api.stored::<Notifications>().receivers.is_empty()
 }

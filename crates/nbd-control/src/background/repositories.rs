@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use nbd_api::enrolment::Secret;
 use nbd_api::repository::RepositoryAccess;
+use nbd_api::saved_settings::SavedRepository;
 use nbd_backup::store::{Location, PortableSettings, StoreErrorKind};
 use nbd_backup::{Catalog, Error, Id, Key, Repository};
 use nbd_model::cluster_map::RecordKind;
@@ -192,6 +193,16 @@ pub(crate) fn access(api: &Api, name: &str) -> Result<RepositoryAccess, ErrorRes
         variables: settings.variables.into_iter().map(|(name, it)| (name, Secret(it))).collect(),
         ca_certificates: settings.ca_certificates,
     })
+}
+
+/// Without secrets, because the key of one repository must open no other.
+pub(super) fn saved(api: &Api) -> Vec<SavedRepository> {
+    let saved = |(name, entry): (&String, &Entry)| SavedRepository {
+        name: name.clone(),
+        location: entry.access.location.clone(),
+        id: entry.id.to_string(),
+    };
+    api.stored::<Repositories>().by_name.iter().map(saved).collect()
 }
 
 pub(crate) fn list(api: &Scope) -> Vec<nbd_api::repository::Repository> {

@@ -10,6 +10,7 @@ mod keep;
 mod list;
 pub(super) mod mount;
 mod serve;
+pub(super) mod settings;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -100,6 +101,8 @@ enum Command {
     Mount(mount::Args),
     /// Serve backups read-only over NBD.
     Serve(serve::Args),
+    /// Show the jobs, quotas, receivers and defaults of a lost cluster, and put them back.
+    Settings(settings::Args),
 }
 
 /// The repository of a command.
@@ -154,6 +157,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Mount(args) => return mount::run(args, api_flags),
         Command::Serve(args) => return serve::run(args, api_flags, progress),
+        Command::Settings(args) => return settings::run(args, api_flags, progress),
         Command::Export(args) => {
             let export = export::run(args, api_flags, progress);
             (super::export::interrupted(&args.file), export.boxed_local())

@@ -1,13 +1,16 @@
 //! `nbdctl restore`: creates the volumes of a backup.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::builder::NonEmptyStringValueParser;
-use nbd_copy::Outcome;
+use nbd_api::command::Command;
+use nbd_backup::Repository;
 use nbd_copy::restore::{self, Options, Report};
+use nbd_copy::{ManagedCluster, Outcome};
 use serde_json::{Value, json};
 
-use crate::api::ApiFlags;
+use super::repo::settings;
+use crate::api::{ApiFlags, requests};
 use crate::copying::named::Answer;
 use crate::copying::{
     self, ChoiceFlags, CopyFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, print_json,
@@ -106,8 +109,35 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         progress.info(&format!("restored {restored} from {source}, and kept {kept}"));
         let printed = print(&done, "restored");
         result?;
+        if let Some(repository) = options.repository.as_ref().filter(|_| args.names.is_empty()) {
+            // The volumes are back, so a failure here must not fail the command.
+            let _ = mention_settings(repository, args, cluster, progress).await;
+        }
         printed
     })
+}
+
+/// After the loss of a cluster, nothing else would show that the new one has no jobs.
+async fn mention_settings(
+    repository: &Repository,
+    args: &Args,
+    cluster: &ManagedCluster,
+    progress: &ProgressDisplay,
+) -> Result<(), Failure> {
+    let all = settings::read(repository).await?;
+    let Some(latest) = all.iter().max_by_key(|it| it.saved) else { return Ok(()) };
+    if !cluster.ask(requests::jobs().once()).await?.items.is_empty() {
+        return Ok(());
+    }
+    let name = human::name(&latest.settings.cluster);
+    progress.warn(&format!("note: this cluster has no backup job. Cluster {name} had:"));
+    settings::lines(&latest.settings).iter().for_each(|line| progress.warn(&format!("  {line}")));
+    let key_file = args.repository.key_file.as_deref().unwrap_or_else(|| Path::new(""));
+    let command = Command::new("repo settings", &[&args.source.to_string_lossy()])
+        .option("--key-file", &key_file.to_string_lossy())
+        .flag("--restore", true);
+    progress.warn(&format!("To put these settings back: {}", command.line(None)));
+    Ok(())
 }
 
 async fn open(args: &Args, api_flags: &ApiFlags) -> Result<Options, Failure> {

@@ -27,7 +27,7 @@ use super::tally::Tally;
 use super::volumes::{Covered, Key, covered, key, short_name};
 use super::{place, topic};
 use crate::background::copies::{self, Connection};
-use crate::background::{Background, repositories};
+use crate::background::{Background, repositories, saved_settings};
 use crate::metrics;
 use crate::service::problem::ErrorResponse;
 
@@ -202,6 +202,9 @@ impl Pass {
         let (cluster, progress) = source.cluster();
         let begin = JobBackups::begin(&repository, &rules, &cluster);
         let backups = self.watch(begin, &progress, &[]).await?;
+        // A first run can take days. A failure here must not cost the volumes their backups.
+        let store = Box::pin(saved_settings::store(api, &repository));
+        let stored = self.watch(store, &copies::progress(String::new()), &[]).await;
         let mut pause = LOCK_PAUSE_MIN;
         loop {
             if settings.together {
@@ -216,6 +219,7 @@ impl Pass {
             pause = (pause * 2).min(LOCK_PAUSE_MAX);
         }
         let has_outage = queue.lock().has_outage;
+        stored?;
         if !has_recorded && !has_outage {
             let jobs = api.stored::<Jobs>();
             let is_uncovered = |volume: &Volume| is_uncovered(&jobs, volume);

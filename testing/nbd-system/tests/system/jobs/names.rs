@@ -81,3 +81,45 @@ fn repo_add_creates_nothing_over_other_files() {
     fs::remove_file(shell.path("repo/repository.json")).unwrap();
     shell.prints("repo add again repo --key-file new.key", 64, "repository.json");
 }
+
+#[test]
+fn a_new_cluster_gets_the_settings_of_the_lost_one() {
+    let (lost, shell) = Site::start();
+    for line in [
+        "repo add offsite repo --key-file key",
+        "repo add near second --key-file second.key",
+        "volume create db --size 1MiB",
+        "job add nightly --repo offsite --at 02:00 --keep last:1 --keep-deleted 90min",
+        "job add often --repo near --every 1d",
+        "project set shop --quota 5GiB",
+        "cluster set --keep-deleted 3h",
+        "notify add ops http://127.0.0.1:9/hush --heartbeat 1d",
+    ] {
+        shell.run(line);
+    }
+    shell.prints("repo settings offsite", 2, "no settings");
+    for _ in 0..2 {
+        shell.run("job run nightly --wait");
+    }
+    assert_eq!(fs::read_dir(shell.path("repo/settings")).unwrap().count(), 1);
+    let (saved, old) = (shell.json("repo settings offsite"), shell.column("repo list repo", "id"));
+    assert!(!saved.to_string().contains("hush"), "{saved}");
+    drop(lost);
+
+    let (site, _) = Site::start();
+    let nbd = format!("127.0.0.1:{}", site.cluster.front().nbd_address().1);
+    let shell = shell.at(&site.control).with("NBDCTL_NBD", &nbd);
+    let restore = "repo settings repo --key-file key --restore";
+    shell.prints("restore repo --key-file key", 0, restore);
+    shell.prints(restore, 3, "lacks the repository near");
+    shell.run("job run nightly --wait");
+    shell.run("repo add near second --key-file second.key");
+    shell.run(restore);
+    shell.run("job run nightly --wait");
+
+    shell.prints("repo settings offsite", 64, "--cluster-id");
+    let id = shell.json("repo list offsite")[1]["cluster"].as_str().unwrap().to_owned();
+    let new = shell.json(&format!("repo settings offsite --cluster-id {id}"));
+    assert!(new["cluster_id"] != saved["cluster_id"] && new["commands"] == saved["commands"]);
+    assert_eq!(shell.column("repo list offsite", "id")[..1], old);
+}
