@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::Timestamp;
 use crate::enrolment::Secret;
+use crate::{Labels, Timestamp};
 
 /// A request to let the cluster use a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -86,6 +86,34 @@ pub struct Backup {
     pub group: Option<String>,
     /// The size of the volume.
     pub size: u64,
+}
+
+/// A request to back up volumes now. Without `volumes` and `labels`, it covers all.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct StartBackup {
+    /// `VOLUME@NAME` chooses a snapshot.
+    pub volumes: Vec<String>,
+    /// Covers the volumes that have all these labels.
+    pub labels: Labels,
+    /// Backs up all volumes as of one instant.
+    pub together: bool,
+    /// Reads and stores all data again.
+    pub full: bool,
+    /// Downloads each new backup, and compares it with its snapshot.
+    pub verify: bool,
+    /// Which backups stay, among those that no job has made. Default: all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep: Option<String>,
+    /// The IANA time zone in which `keep` counts periods. Default: UTC.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// How long such backups of a deleted volume stay. Default: forever.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_deleted_seconds: Option<u64>,
+    /// The most bytes to read from volumes in a second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limit_rate: Option<u64>,
 }
 
 /// A request to restore a volume. Without `at` and `backup`, the newest backup is used.

@@ -117,6 +117,12 @@ impl Repository {
         Self { holder: Some(self.key.hash("holder", holder)), ..self }
     }
 
+    /// Whether [`Self::with_holder`] has named the holder of the locks.
+    #[must_use]
+    pub fn has_holder(&self) -> bool {
+        self.holder.is_some()
+    }
+
     /// The random ID of the repository.
     #[must_use]
     pub fn id(&self) -> Id {

@@ -59,6 +59,7 @@ impl Background {
                 tokio::join!(
                     repositories::run(&self),
                     jobs::run(&self),
+                    repositories::requested::run(&self),
                     restores::run(&self),
                     notifications::run(&self),
                 );

@@ -115,7 +115,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(repositories::remove))
         .routes(routes!(repositories::access))
         .routes(routes!(repositories::volumes))
-        .routes(routes!(repositories::backups))
+        .routes(routes!(repositories::backups, repositories::back_up))
         .routes(routes!(repositories::restore))
         .routes(routes!(sessions::list))
         .routes(routes!(sessions::end))

@@ -31,6 +31,10 @@ impl RateLimit {
         Ok(Self::new(bytes_per_second))
     }
 
+    pub fn bytes_per_second(&self) -> u64 {
+        self.bytes_per_second.get()
+    }
+
     /// Waits until `bytes` more may be read.
     pub(super) async fn admit(&self, bytes: u64) {
         let cost = bytes.saturating_mul(1_000_000_000) / self.bytes_per_second;

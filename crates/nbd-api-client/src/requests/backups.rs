@@ -3,7 +3,7 @@
 use nbd_api::Operation;
 use nbd_api::job::{Job, JobSettings, UpdateJob};
 use nbd_api::repository::{
-    AddRepository, BackedUpVolume, Backup, Repository, RepositoryAccess, RestoreVolume,
+    AddRepository, BackedUpVolume, Backup, Repository, RepositoryAccess, RestoreVolume, StartBackup,
 };
 
 use super::{Deleted, List};
@@ -38,6 +38,11 @@ pub fn backed_up_volumes(name: &str) -> List<BackedUpVolume> {
 /// Newest first.
 pub fn backups(name: &str, volume: &str) -> List<Backup> {
     Request::get(repository(name).then("backups").with("volume", volume))
+}
+
+/// May be repeated, which at worst makes a second backup.
+pub fn start_backup(name: &str, body: &StartBackup) -> Request<Operation> {
+    Request::post(repository(name).then("backups"), body).repeatable()
 }
 
 /// May be repeated.

@@ -100,6 +100,11 @@ pub(crate) async fn connect(
 }
 
 impl Connection {
+    /// With `restart`, copies build on no earlier work. With `verify`, they compare their result.
+    pub(crate) fn thorough(self, restart: bool, verify: bool) -> Self {
+        Self { options: CopyOptions { restart, verify, ..self.options }, ..self }
+    }
+
     /// The cluster for one call of `nbd-copy`.
     pub(crate) fn cluster(
         &self,

@@ -3,6 +3,7 @@
 use nbd_api::Operation;
 use nbd_health::operations::OperationId;
 
+use super::repositories::requested;
 use super::{jobs, restores};
 use crate::service::operations::fetch_operation;
 use crate::service::problem::ErrorResponse;
@@ -10,7 +11,9 @@ use crate::service::scope::Scope;
 
 /// The backups and restores that the caller may see, also those that have ended recently.
 pub(crate) fn recorded(api: &Scope) -> impl Iterator<Item = Operation> + use<> {
-    jobs::operations(api).into_iter().chain(restores::operations(api))
+    [jobs::operations(api), requested::operations(api), restores::operations(api)]
+        .into_iter()
+        .flatten()
 }
 
 /// The current state of any operation.

@@ -3,6 +3,7 @@
 //! - `changes`: adds and removes them.
 //! - `creation`: creates a missing one.
 //! - `reach`: which control APIs can use each of them, and the warnings about that.
+//! - `requested`: the backups that an admin asks for.
 //! - `search`: lists and finds backups.
 //! - `scans`: shares the slow part of a search among requests.
 //! - `questions`: lets other control APIs do what needs their machine.
@@ -11,6 +12,7 @@ mod changes;
 mod creation;
 mod questions;
 mod reach;
+pub(crate) mod requested;
 mod scans;
 pub(crate) mod search;
 
@@ -57,6 +59,9 @@ pub(crate) struct State {
 #[serde(default)]
 struct Repositories {
     by_name: BTreeMap<String, Entry>,
+    /// The oldest is first. An earlier release drops them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    requested: Vec<requested::Requested>,
 }
 
 impl Record for Repositories {

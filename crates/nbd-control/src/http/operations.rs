@@ -21,6 +21,7 @@ use super::nodes::clear_cordon;
 use super::placement::set_leaving;
 use super::shards::remove;
 use crate::background::operations::{find_operation, recorded};
+use crate::background::repositories::requested;
 use crate::background::{jobs, restores};
 use crate::limits::{STREAM_KEEPALIVE, STREAMS_MAX, WATCH_INTERVAL};
 use crate::metrics::OpenStream;
@@ -91,6 +92,9 @@ pub(super) async fn cancel(
         return Err(ErrorResponse::conflict(detail));
     }
     match operation.kind {
+        OperationKind::Backup if requested::exists(&api, &text) => {
+            requested::cancel(&api, &text).await?;
+        }
         OperationKind::Backup => jobs::cancel(&api, &text).await?,
         OperationKind::Restore => {
             // It has an event of its own, which the volume's project can see.

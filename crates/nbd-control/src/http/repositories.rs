@@ -5,7 +5,7 @@ use axum::extract::ConnectInfo;
 use axum::http::{Extensions, StatusCode};
 use axum::response::Response;
 use nbd_api::repository::{
-    AddRepository, BackedUpVolume, Backup, Repository, RepositoryAccess, RestoreVolume,
+    AddRepository, BackedUpVolume, Backup, Repository, RepositoryAccess, RestoreVolume, StartBackup,
 };
 use nbd_api::{Operation, PREFIX, Page, ProblemType};
 use nbd_health::paging::cursor;
@@ -15,6 +15,7 @@ use nbd_service::http::{ClientAddress, Encrypted};
 use super::input::{Body, Params, Segments};
 use super::location::with_location;
 use super::volume_list::labels_of;
+use crate::background::repositories::requested;
 use crate::background::repositories::search::{self, Found, Summary, Wanted};
 use crate::background::{Context, repositories, restores};
 use crate::service::problem::ErrorResponse;
@@ -183,6 +184,42 @@ pub(super) async fn backups(
     Ok(Json(page(found, |last| cursor(&(last.taken, last.id)), view)))
 }
 
+/// Back up volumes now
+///
+/// A control API does the work, and another continues if that one is lost. The backups belong to no
+/// job. Not for the token of a project.
+#[utoipa::path(
+    post, path = "/repositories/{name}/backups", tag = "backups", operation_id = "startBackup",
+    params(("name" = String, Path, description = "The repository's name.")),
+    request_body = StartBackup,
+    responses((
+        status = 202, description = "The backup is recorded.", body = Operation,
+        headers(("Location" = String, description = "The URL of the operation."))
+    ))
+)]
+pub(super) async fn back_up(
+    api: Scope,
+    Segments(name): Segments<String>,
+    params: Params,
+    Body(mut fields): Body,
+) -> Result<Response, ErrorResponse> {
+    refuse_project(&api)?;
+    params.none()?;
+    let request = StartBackup {
+        volumes: fields.collection("volumes", "a list of names"),
+        labels: fields.labels(),
+        together: fields.flag("together"),
+        full: fields.flag("full"),
+        verify: fields.flag("verify"),
+        keep: fields.text("keep", 0..=200),
+        time_zone: fields.text("time_zone", 0..=200),
+        keep_deleted_seconds: fields.typed("keep_deleted_seconds", "a whole number of seconds"),
+        limit_rate: fields.typed("limit_rate", "a whole number of bytes"),
+    };
+    fields.finish()?;
+    requested::start(&api, &name, request).await.map(accepted)
+}
+
 /// Restore a volume
 ///
 /// A control API does the work, and another continues if that one is lost. The volume admits no
@@ -212,9 +249,12 @@ pub(super) async fn restore(
         overwrite: fields.flag("overwrite"),
     };
     fields.finish()?;
-    let operation = restores::start(&api, &name, &request).await?;
+    restores::start(&api, &name, &request).await.map(accepted)
+}
+
+fn accepted(operation: Operation) -> Response {
     let location = format!("{PREFIX}/operations/{}", operation.id);
-    Ok(with_location(StatusCode::ACCEPTED, location, operation))
+    with_location(StatusCode::ACCEPTED, location, operation)
 }
 
 fn page<T>(found: Found, cursor: fn(&Summary) -> String, view: fn(Summary) -> T) -> Page<T> {

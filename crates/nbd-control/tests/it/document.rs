@@ -67,6 +67,7 @@ const OPERATIONS: &[&str] = &[
     "DELETE /api/v1/repositories/{name}",
     "POST /api/v1/repositories/{name}/access",
     "GET /api/v1/repositories/{name}/backups",
+    "POST /api/v1/repositories/{name}/backups",
     "POST /api/v1/repositories/{name}/restores",
     "GET /api/v1/repositories/{name}/volumes",
     "GET /api/v1/projects",

@@ -150,6 +150,11 @@ impl<'a> Shared<'a> {
         Run { shared: self, selection, cluster, repository, all, reports, failed, left }
     }
 
+    /// Whether a control API makes the backups, and another one may continue them.
+    fn is_in_service(&self) -> bool {
+        self.job.is_some() || self.repository.has_holder()
+    }
+
     pub(super) fn why_unfit(&self) -> WhyUnfit {
         // Only labels say that a claim was deleted, and a project can set them.
         if self.job.is_some() { why_incomplete } else { why_unfit }
@@ -294,7 +299,7 @@ impl Run<'_> {
             home: Some(home),
             snapshot,
             read_back: true,
-            saves_memory: shared.job.is_some(),
+            saves_memory: shared.is_in_service(),
             by_job: shared.job.is_some(),
             job: shared.job.and_then(JobRules::named_job).cloned(),
             full: cluster.options.restart,
@@ -425,9 +430,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// A job has none, because its locks must have the same holder on each machine.
+    /// A control API has none, because its locks must have the same holder on each machine.
     pub(super) fn state_directory(&self) -> Option<&Path> {
-        self.cluster.options.state_directory.as_deref().ok().filter(|_| self.shared.job.is_none())
+        self.cluster
+            .options
+            .state_directory
+            .as_deref()
+            .ok()
+            .filter(|_| !self.shared.is_in_service())
     }
 
     /// Backs up one snapshot.

@@ -2,19 +2,22 @@
 
 use std::path::PathBuf;
 
+use nbd_api::repository::StartBackup;
 use nbd_backup::store::Location;
 use nbd_backup::{Backup, BackupReport};
 use nbd_copy::backup::{self, SavedVolume, Selection};
 use nbd_copy::{Outcome, RateLimit};
 use serde_json::{Value, json};
 
-use crate::api::{ApiFlags, Settings, is_enrolled};
-use crate::copying::named::Answer;
+use super::{job, operation};
+use crate::api::{ApiFlags, Settings, is_enrolled, requests};
+use crate::copying::named::{self, Answer};
 use crate::copying::{
     self, CopyFlags, KeepFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, print_json,
 };
-use crate::failure::{Failure, NOT_FOUND};
+use crate::failure::{FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::labels::Label;
+use crate::output::CommandContext;
 use crate::{human, output};
 
 /// Words that other backup programs take as subcommands.
@@ -29,22 +32,24 @@ const SUBCOMMANDS: [&str; 20] = [
 nbdctl copies a snapshot of each volume, so clients can keep writing. Repeat the command to continue
 an interrupted backup.
 
-A repository from `nbdctl repo init` gets the changes since its last backup, compressed and
-encrypted. The snapshot stays as the base of the next backup. `nbdctl repo --help` has the settings
-for S3 and the exit codes.
+With a name from `nbdctl repo list`, the cluster does the work, and Ctrl-C ends only the wait.
+
+A repository gets the changes since its last backup, compressed and encrypted. The snapshot stays as
+the base of the next backup. `nbdctl repo --help` has the settings for S3 and the exit codes.
 
 With --images, a new or empty directory gets one sparse raw image for each volume. That backup is
 complete once DIR/manifest.json exists. If no snapshot is possible, nbdctl copies the live volume,
 and warns if it has clients.
 
 Examples:
+  nbdctl backup offsite db
   nbdctl backup s3://bucket/prod --label tier=gold --keep 'daily:14 weekly:8'
   nbdctl backup /mnt/repo db --key-file prod.key --limit-rate 50MiB
   nbdctl backup s3://bucket/prod --label app=shop --together
   nbdctl backup s3://bucket/prod db@monday       # an existing snapshot
   nbdctl backup /mnt/backups/monday --images     # raw images")]
 pub(crate) struct Args {
-    /// A repository, or a new or empty directory whose parent exists.
+    /// A repository by its name or location, or a new or empty directory whose parent exists.
     #[arg(value_name = "REPO|DIR")]
     target: PathBuf,
 
@@ -85,6 +90,37 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// The repository of the cluster that the target names, unless it is a directory in use.
+    fn name_in_cluster(&self, api_flags: &ApiFlags) -> Result<Option<&str>, Failure> {
+        let name = self.repository.possible_name(&self.target);
+        let has_images = self.target.is_dir() && !self.target.join("repository.json").exists();
+        let Some(name) = name.filter(|_| !self.images && !has_images) else { return Ok(None) };
+        // An outage must not turn the name into a directory of unencrypted images.
+        let progress = &ProgressDisplay::new(true);
+        let cluster = self.common.cluster(api_flags, None, progress)?;
+        match copying::run(progress, RESUME_MESSAGE, cluster.ask(requests::repositories())) {
+            Ok(page) => Ok(page.items.iter().any(|it| it.name == name).then_some(name)),
+            Err(failure) if [UNAVAILABLE, FAILED].contains(&failure.code()) => Err(failure),
+            // The control API of an earlier release lacks the route.
+            Err(_) => Ok(None),
+        }
+    }
+
+    fn ask_cluster(&self, repository: &str, api_flags: &ApiFlags) -> Result<(), Failure> {
+        let request = StartBackup {
+            volumes: self.names.clone(),
+            labels: job::selector(self.labels.clone())?,
+            together: self.together,
+            full: self.full || self.common.restart,
+            verify: self.common.verify,
+            limit_rate: self.limit_rate.as_ref().map(RateLimit::bytes_per_second),
+            ..self.keep.request()
+        };
+        let mut context = CommandContext::new(api_flags)?;
+        let started = context.client.send(&requests::start_backup(repository, &request))?;
+        operation::report_started(&mut context, &started, true)
+    }
+
     /// Whether the target gets images. A mistyped path of a repository looks like such a target.
     fn wants_images(&self, api_flags: &ApiFlags) -> Result<bool, Failure> {
         let (target, dir) = (&self.target, self.target.display());
@@ -106,6 +142,11 @@ impl Args {
         // Only the scripts of older setups rely on this default.
         if Settings::load(api_flags)?.tls.as_deref().is_some_and(is_enrolled) {
             let message = format!("there is no repository at {dir}");
+            if named::as_name(target).is_some() {
+                let names = "`nbdctl repo list` shows the repositories, `nbdctl repo backups NAME` \
+                             their backups, and `nbdctl backup NAME VOLUME` makes one";
+                return Err(Failure::new(NOT_FOUND, message).hint(names).hint(hint));
+            }
             return Err(Failure::new(NOT_FOUND, message).hint(hint));
         }
         let question = format!("{dir} is no repository. Write unencrypted images there?");
@@ -125,6 +166,9 @@ impl Args {
 }
 
 pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    if let Some(name) = args.name_in_cluster(api_flags)? {
+        return args.ask_cluster(name, api_flags);
+    }
     args.confirm_directory()?;
     let wants_images = args.wants_images(api_flags)?;
     args.common.restart |= args.full;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use jiff::tz::TimeZone;
+use nbd_api::repository::StartBackup;
 use nbd_backup::store::{Location, StoreError, StoreErrorKind};
 use nbd_backup::{Error, PruneOptions, Repository};
 use nbd_copy::{At, BackupChoice};
@@ -139,8 +140,8 @@ impl RepositoryFlags {
 pub(crate) struct KeepFlags {
     /// Delete the backups that no rule keeps: last:N, hourly:N, daily:N, weekly:N, monthly:N and
     /// yearly:N. Default: keep all.
-    #[arg(long, value_name = "SCHEDULE", value_parser = PruneOptions::keeping)]
-    keep: Option<PruneOptions>,
+    #[arg(long, value_name = "SCHEDULE", value_parser = parse_keep)]
+    keep: Option<(String, PruneOptions)>,
 
     /// Delete all backups of a volume this long after its deletion, such as 90d. Default: never.
     #[arg(long, value_name = "TIME", value_parser = parse_keep_deleted)]
@@ -157,10 +158,25 @@ impl KeepFlags {
     /// `None` if no flag is set.
     pub(crate) fn get(&self) -> Option<PruneOptions> {
         let keep_deleted = self.keep_deleted.map(HumanDuration::get);
-        let (time_zone, rules) = (self.time_zone.clone(), self.keep.clone().unwrap_or_default());
+        let (time_zone, (_, rules)) =
+            (self.time_zone.clone(), self.keep.clone().unwrap_or_default());
         let options = PruneOptions { keep_deleted, time_zone, ..rules };
         (self.keep.is_some() || keep_deleted.is_some()).then_some(options)
     }
+
+    /// A request to the cluster that has these rules.
+    pub(crate) fn request(&self) -> StartBackup {
+        StartBackup {
+            keep: self.keep.as_ref().map(|(text, _)| text.clone()),
+            time_zone: self.time_zone.as_ref().and_then(TimeZone::iana_name).map(str::to_owned),
+            keep_deleted_seconds: self.keep_deleted.map(|time| time.get().as_secs()),
+            ..StartBackup::default()
+        }
+    }
+}
+
+fn parse_keep(text: &str) -> Result<(String, PruneOptions), Error> {
+    Ok((text.to_owned(), PruneOptions::keeping(text)?))
 }
 
 fn parse_time_zone(name: &str) -> Result<TimeZone, &'static str> {

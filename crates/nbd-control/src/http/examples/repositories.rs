@@ -8,7 +8,7 @@ use super::{Example, example, page, timestamp};
 
 const ID: &str = "5fd8b5ed7008119bd3f5a43a8b00a211";
 
-pub(super) fn examples() -> [Example; 7] {
+pub(super) fn examples() -> [Example; 8] {
     let (taken, size) = (timestamp().unwrap_or_default(), 1 << 30);
     let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
     let add = AddRepository {
@@ -49,6 +49,13 @@ pub(super) fn examples() -> [Example; 7] {
     };
     let volume = BackedUpVolume { volume: "db".into(), last_backup: taken, size };
     let backup = Backup { id: ID.into(), volume: "db".into(), taken, group: None, size };
+    let start = StartBackup { volumes: vec!["db".into()], ..StartBackup::default() };
+    let started = Operation {
+        id: "backup-now.9c1d4e7a2b605e1f".into(),
+        kind: OperationKind::Backup,
+        message: "backing up db to offsite".into(),
+        ..operation.clone()
+    };
     let named = |operation| example(operation).with("name", "offsite");
     [
         example("addRepository").sends(&add).gets(&repository),
@@ -57,6 +64,7 @@ pub(super) fn examples() -> [Example; 7] {
         named("removeRepository"),
         named("listBackedUpVolumes").gets(&page(volume)),
         named("listBackups").with("volume", "db").gets(&page(backup)),
+        named("startBackup").sends(&start).gets(&started),
         named("restoreVolume").sends(&restore).gets(&operation),
     ]
 }

@@ -1,8 +1,9 @@
 //! The commands that take a repository or a job by its name in the cluster.
 
 use std::fs;
+use std::process::Stdio;
 
-use super::support::Site;
+use super::support::{Site, text};
 use crate::support::content::assert_same_file;
 
 #[test]
@@ -122,4 +123,46 @@ fn a_new_cluster_gets_the_settings_of_the_lost_one() {
     let new = shell.json(&format!("repo settings offsite --cluster-id {id}"));
     assert!(new["cluster_id"] != saved["cluster_id"] && new["commands"] == saved["commands"]);
     assert_eq!(shell.column("repo list offsite", "id")[..1], old);
+}
+
+#[test]
+fn the_cluster_backs_up_a_volume_on_request() {
+    let (_site, shell) = Site::start();
+    shell.run("repo add offsite repo --key-file key");
+    fs::remove_file(shell.path("key")).unwrap();
+    shell.run("volume create web --size 1MiB");
+    for image in ["monday", "tuesday"] {
+        shell.import(image, 1, "db --create --overwrite");
+        shell.prints("backup offsite db --keep last:1 --verify", 0, "backed up 1 volume");
+    }
+    assert_eq!(shell.column("repo list offsite", "volume"), ["db"]);
+    shell.assert_restores("copy", "tuesday");
+    shell.prints("backup offsite typo", 2, "typo");
+    shell.prints("backup offsite -l tier=gold", 2, "labels");
+    shell.prints("backup offsite db@typo", 1, "no snapshot");
+    assert_eq!(shell.json("backup offsite db web --together")["state"], "done");
+    assert!(!shell.path("offsite").exists());
+}
+
+#[test]
+fn a_requested_backup_waits_for_a_job_and_outlives_its_control_api() {
+    let (mut site, shell) = Site::start();
+    shell.add_repository("repo");
+    shell.import("image", 16, "db --create");
+    shell.run("job add nightly --repo offsite --every 7d --limit-rate 256KiB");
+    let run = shell.begin_backup();
+    let mut command = shell.command("backup offsite db");
+    let mut waiting = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let all = shell.wait("operation list", |it| it.to_string().contains("for another run"));
+    let id = all.as_array().unwrap().iter().map(|it| text(&it["id"])).find(|id| *id != run);
+    waiting.kill().unwrap();
+    waiting.wait().unwrap();
+
+    shell.run(&format!("operation cancel {run}"));
+    site.control.kill_9();
+    shell.run("repo unlock repo --yes");
+    let successor = site.cluster.control();
+    let shell = shell.at(&successor);
+    shell.wait_for_success(id.unwrap());
+    shell.assert_restores("copy", "image");
 }

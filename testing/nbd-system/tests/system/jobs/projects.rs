@@ -72,6 +72,7 @@ fn a_project_restores_only_its_own_backups_within_its_quota() {
             "repo remove offsite",
             "repo key offsite stolen",
             "repo check offsite",
+            "backup offsite shop/db",
             "job add mine --repo offsite --every 1h",
             "job list",
             "job run nightly",
