@@ -84,7 +84,7 @@ impl Query<'_> {
 /// A path, and how its parameters give the action.
 type Route = (&'static str, fn(&Query<'_>) -> Option<Action>);
 
-const ROUTES: [Route; 45] = [
+const ROUTES: [Route; 48] = [
     (volumes::CREATE, |_| Some(Action::CreateVolume)),
     (volumes::GROW, |it| Some(Action::GrowVolume { name: it.get("name")? })),
     (volumes::LIMIT, |it| Some(Action::LimitVolume { name: it.get("name")? })),
@@ -138,6 +138,15 @@ const ROUTES: [Route; 45] = [
             id: it.get("id")?,
         }))
     }),
+    (upkeep::OVERWRITE, |it| {
+        Some(Action::Upkeep(Upkeep::Overwrite {
+            repository: it.get("repository")?,
+            volume: it.get("volume")?,
+            id: it.get("id")?,
+        }))
+    }),
+    (upkeep::BACK_UP, |it| Some(Action::Upkeep(Upkeep::BackUp { volume: it.get("volume")? }))),
+    (upkeep::EDIT_JOB, |it| Some(Action::Upkeep(Upkeep::EditJob { name: it.get("name")? }))),
     (upkeep::ADD_JOB, |_| Some(Action::Upkeep(Upkeep::AddJob))),
     (upkeep::RUN_JOB, |it| Some(Action::Upkeep(Upkeep::RunJob { name: it.get("name")? }))),
     (upkeep::REMOVE_JOB, |it| Some(Action::Upkeep(Upkeep::RemoveJob { name: it.get("name")? }))),

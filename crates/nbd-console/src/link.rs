@@ -62,8 +62,10 @@ pub const LOGOUT: &str = "/console/logout";
 /// Whether the token of a project may use `path`. [`START`] leads it to its volumes.
 #[must_use]
 pub fn is_for_projects(path: &str) -> bool {
+    use crate::action::upkeep::{OVERWRITE, RESTORE};
+
     path.trim_end_matches('/') == START
-        || [BACKUPS, VOLUME_BACKUPS, crate::action::upkeep::RESTORE, PROJECTS].contains(&path)
+        || [BACKUPS, VOLUME_BACKUPS, RESTORE, OVERWRITE, PROJECTS].contains(&path)
         || [VOLUMES, CLIENTS, EVENTS, OPERATIONS].iter().any(|section| is_within(path, section))
 }
 

@@ -3,7 +3,7 @@
 #![expect(missing_docs, reason = "most fields hold a resource of the control API, by its name")]
 
 use askama::Template;
-use nbd_api::job::Job;
+use nbd_api::job::{Job, exact_time};
 use nbd_api::project::ProjectUse;
 use nbd_api::receiver::Receivers;
 use nbd_api::repository::{Backup, Repository};
@@ -74,6 +74,24 @@ impl BackupsPage {
         Some(link::with(upkeep::ADD_JOB, &[("repository", &first.name)]))
     }
 
+    /// The form starts with the present settings.
+    fn edit_link(Job { settings, .. }: &Job) -> String {
+        let labels = Vec::from_iter(settings.labels.iter().map(|(key, it)| format!("{key}={it}")));
+        let values = [
+            ("repository", Some(settings.repository.clone())),
+            ("at", settings.at.clone()),
+            ("time_zone", settings.time_zone.clone()),
+            ("every_seconds", settings.every_seconds.map(exact_time)),
+            ("keep", settings.keep.clone()),
+            ("keep_deleted_seconds", settings.keep_deleted_seconds.map(exact_time)),
+            ("labels", Some(labels.join("\n"))),
+            ("together", settings.together.then(|| "true".to_owned())),
+            ("limit_rate", settings.limit_rate.map(|rate| rate.to_string())),
+        ];
+        let values = values.each_ref().map(|(name, it)| (*name, it.as_deref().unwrap_or_default()));
+        link::with(&upkeep::named(upkeep::EDIT_JOB, &settings.name), &values)
+    }
+
     fn run_of(&self, job: &Job) -> Option<&Operation> {
         self.operations.iter().find(|it| Some(&it.id) == job.operation.as_ref())
     }
@@ -101,6 +119,12 @@ pub struct VolumeBackupsPage {
 impl VolumeBackupsPage {
     fn link(&self, cursor: &str) -> String {
         link::with(&link::backups_of(&self.name), &[("cursor", cursor)])
+    }
+
+    /// Suggests the repository of the newest backup.
+    fn back_up_link(&self) -> String {
+        let repository = self.backups.first().map_or("", |(repository, _)| repository);
+        link::with(&upkeep::back_up(&self.name).link, &[("repository", repository)])
     }
 
     fn restore_link(&self, repository: &str, id: &str) -> String {

@@ -6,9 +6,12 @@ use nbd_api::command::Command;
 
 use super::description::{Description, Notice, labelled, or};
 use crate::format::Text as _;
-use crate::link;
+use crate::{FormValues, link};
 
 pub(crate) const RESTORE: &str = "/console/backups/restore";
+pub(crate) const OVERWRITE: &str = "/console/backups/overwrite";
+pub(super) const BACK_UP: &str = "/console/backups/now";
+pub(crate) const EDIT_JOB: &str = "/console/backups/jobs/edit";
 pub(crate) const ADD_JOB: &str = "/console/backups/jobs/add";
 pub(super) const RUN_JOB: &str = "/console/backups/jobs/run";
 pub(super) const REMOVE_JOB: &str = "/console/backups/jobs/remove";
@@ -29,7 +32,10 @@ const STARTED: Notice =
 #[expect(missing_docs, reason = "the fields are the parameters of the control API")]
 pub enum Upkeep {
     Restore { repository: String, volume: String, id: String },
+    Overwrite { repository: String, volume: String, id: String },
+    BackUp { volume: String },
     AddJob,
+    EditJob { name: String },
     RunJob { name: String },
     RemoveJob { name: String },
     AddRepository,
@@ -45,7 +51,10 @@ impl Upkeep {
     pub(super) fn describe(&self) -> Description<'_> {
         match self {
             Self::Restore { repository, volume, id } => restore(repository, volume, id),
+            Self::Overwrite { repository, volume, id } => overwrite(repository, volume, id),
+            Self::BackUp { volume } => back_up(volume),
             Self::AddJob => add_job(),
+            Self::EditJob { name } => edit_job(name),
             Self::RunJob { name } => run_job(name),
             Self::RemoveJob { name } => remove_job(name),
             Self::AddRepository => add_repository(),
@@ -80,23 +89,59 @@ pub(crate) fn restore<'a>(repository: &'a str, volume: &'a str, id: &'a str) -> 
         })
 }
 
+pub(crate) fn overwrite<'a>(repository: &'a str, volume: &'a str, id: &'a str) -> Description<'a> {
+    let form = link::with(OVERWRITE, &[("repository", repository), ("volume", volume), ("id", id)]);
+    Description::new("Replace volume", form, link::backups_of(volume), STARTED)
+        .object(volume.short())
+        .destructive()
+        .result(|_| link::with(link::OPERATION, &[("volume", volume)]))
+        .command(|_| {
+            Command::new("volume restore", &[volume])
+                .option("--repo", repository)
+                .option("--at", id)
+                .flag("--overwrite", true)
+        })
+}
+
+pub(crate) fn back_up(volume: &str) -> Description<'_> {
+    let form = link::with(BACK_UP, &[("volume", volume)]);
+    Description::new("Back up", form, link::backups_of(volume), STARTED)
+        .object(volume.short())
+        .fields(fields::BACKUP)
+        .result(|_| link::OPERATION.to_owned())
+        .command(|values| {
+            Command::new("backup", &[or(values.upkeep.get("repository"), "REPOSITORY"), volume])
+        })
+}
+
 fn add_job() -> Description<'static> {
     Description::new("Add job", ADD_JOB, link::BACKUPS, ("job-added", "The job was saved."))
         .fields(fields::JOB)
-        .command(|values| {
-            let get = |field| values.upkeep.get(field);
-            let command = Command::new("job add", &[or(&values.name, "NAME")])
-                .option("--repo", or(get("repository"), "REPOSITORY"))
-                .option("--at", get("at"))
-                .option("--time-zone", get("time_zone"))
-                .option("--every", get("every_seconds"))
-                .option("--keep", get("keep"))
-                .option("--keep-deleted", &values.keep_deleted)
-                .option("--limit-rate", get("limit_rate"))
-                .flag("--together", values.together)
-                .flag("--replace", values.replace);
-            labelled(command, values.label_lines())
-        })
+        .command(|values| job_command(or(&values.name, "NAME"), values, values.replace))
+}
+
+/// The form has all settings, so it does what `--replace` does.
+fn edit_job(name: &str) -> Description<'_> {
+    let notice = ("job-changed", "The job has its new settings.");
+    Description::new("Change job", named(EDIT_JOB, name), link::BACKUPS, notice)
+        .object(name.short())
+        .fields(fields::JOB_SETTINGS)
+        .command(|values| job_command(name, values, true))
+}
+
+fn job_command(name: &str, values: &FormValues, replace: bool) -> Command {
+    let get = |field| values.upkeep.get(field);
+    let command = Command::new("job add", &[name])
+        .option("--repo", or(get("repository"), "REPOSITORY"))
+        .option("--at", get("at"))
+        .option("--time-zone", get("time_zone"))
+        .option("--every", get("every_seconds"))
+        .option("--keep", get("keep"))
+        .option("--keep-deleted", &values.keep_deleted)
+        .option("--limit-rate", get("limit_rate"))
+        .flag("--together", values.together)
+        .flag("--replace", replace);
+    labelled(command, values.label_lines())
 }
 
 pub(crate) fn run_job(name: &str) -> Description<'_> {

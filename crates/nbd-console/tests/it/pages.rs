@@ -393,6 +393,10 @@ fn each_form_shows_its_command() {
             "nbdctl token rm 'a b'",
             "nbdctl ca revoke 'a b'",
             "nbdctl volume restore 'a b' --repo 'a b' --at 'a b' --as 'a b'",
+            "nbdctl volume restore 'a b' --repo 'a b' --at 'a b' --overwrite",
+            "nbdctl backup 'a b' 'a b'",
+            "nbdctl job add 'a b' --repo 'a b' --at 'a b' --time-zone 'a b' --every 'a b' \
+             --keep 'a b' --keep-deleted 'a b' --limit-rate 'a b' --replace --label 'a b'",
             "nbdctl job add 'a b' --repo 'a b' --at 'a b' --time-zone 'a b' --every 'a b' \
              --keep 'a b' --keep-deleted 'a b' --limit-rate 'a b' --label 'a b'",
             "nbdctl job run 'a b'",

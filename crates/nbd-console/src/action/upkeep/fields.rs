@@ -13,9 +13,17 @@ const NAME: Field = field("name", Required, "Name", "Letters, digits and . _ -."
 pub(super) const RESTORE: &[Field] =
     &[field("new_name", Required, "Name of the new volume", "No volume may have it yet.")];
 
+const REPOSITORY_NAME: Field =
+    field("repository", Required, "Repository", "Its name in this cluster.");
+
+pub(super) const BACKUP: &[Field] = &[REPOSITORY_NAME];
+
+/// Without the first and the last field, which only a new job has.
+pub(super) const JOB_SETTINGS: &[Field] = JOB.split_at(JOB.len() - 1).0.split_at(1).1;
+
 pub(super) const JOB: &[Field] = &[
     NAME,
-    field("repository", Required, "Repository", "Its name in this cluster."),
+    REPOSITORY_NAME,
     field("at", Optional, "Each day at", "Such as 02:00."),
     field("time_zone", Optional, "Time zone (optional)", "Such as Asia/Tokyo. Empty means UTC."),
     field("every_seconds", Optional, "Or every", "Such as 1h, instead of a time of day."),
@@ -46,6 +54,7 @@ pub(super) const REPOSITORY: &[Field] = &[
     ),
     // A PEM file may also hold a private key.
     field("ca_certificates", Secret, "Private CA of S3 (optional)", "Its certificates, as PEM."),
+    field("create", Check, "Create the repository, if the location has none", ""),
     field("replace", Check, "Replace the settings of a repository of this name", ""),
 ];
 

@@ -86,7 +86,7 @@ pub(super) async fn submit(
             return Ok(Redirect::to(&action.result_link(&values)).into_response());
         }
         // No other values would help, unless a field names what is missing.
-        Err(failure) if failure.is_not_found() && action != Action::Upkeep(Upkeep::AddJob) => {
+        Err(failure) if failure.is_not_found() && !names_repository(&action) => {
             return Err(failure);
         }
         Err(failure) => failure.problem().clone(),
@@ -105,6 +105,13 @@ pub(super) async fn submit(
     let outcome = Extension(AuditOutcome(problem.detail.clone()));
     page.problem = Some(problem);
     Ok((status, outcome, html(&page)).into_response())
+}
+
+const fn names_repository(action: &Action) -> bool {
+    matches!(
+        action,
+        Action::Upkeep(Upkeep::AddJob | Upkeep::EditJob { .. } | Upkeep::BackUp { .. })
+    )
 }
 
 fn new_key() -> String {

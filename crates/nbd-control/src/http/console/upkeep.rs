@@ -17,6 +17,17 @@ use crate::service::problem::ErrorResponse;
 
 type Object = Map<String, Value>;
 
+const JOB_OPTIONS: [&str; 8] = [
+    "at",
+    "time_zone",
+    "every_seconds",
+    "keep",
+    "keep_deleted_seconds",
+    "labels",
+    "limit_rate",
+    "together",
+];
+
 /// `submitted` also has the secrets, which `values` lacks.
 pub(super) async fn run(
     api: Context,
@@ -35,6 +46,26 @@ pub(super) async fn run(
             object.insert("backup".to_owned(), id.into());
             let answer = repositories::restore(api, Segments(repository), none, body(object));
             return Ok(started(&answer.await.map_err(mark_new_name)?));
+        }
+        Upkeep::Overwrite { repository, volume, id } => {
+            let fields =
+                [("volume", volume.into()), ("backup", id.into()), ("overwrite", true.into())];
+            object.extend(fields.map(|(name, value)| (name.to_owned(), value)));
+            let answer = repositories::restore(api, Segments(repository), none, body(object));
+            return Ok(started(&answer.await?));
+        }
+        Upkeep::BackUp { volume } => {
+            let repository = Segments(values.upkeep.get("repository").to_owned());
+            let object = Object::from_iter([("volumes".to_owned(), vec![volume].into())]);
+            let answer = repositories::back_up(api.scope, repository, none, body(object));
+            return Ok(started(&answer.await?));
+        }
+        Upkeep::EditJob { name } => {
+            // An emptied field removes its setting.
+            for field in JOB_OPTIONS {
+                object.entry(field).or_insert(Value::Null);
+            }
+            jobs::update(api.scope, Segments(name), none, body(object)).await.map(drop)
         }
         Upkeep::AddJob => {
             let replace = object.remove("replace").is_some().to_string();
@@ -96,7 +127,7 @@ fn converted(field: &str, text: &str, values: &FormValues) -> Result<Value, Erro
         "labels" => pairs(field, text)?,
         "to" => values.upkeep.recipients().collect(),
         "replace" => values.replace.into(),
-        "together" => (text == "true").into(),
+        "together" | "create" => (text == "true").into(),
         _ if field.ends_with("seconds") => seconds(field, text)?,
         _ => text.into(),
     })

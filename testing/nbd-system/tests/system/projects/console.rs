@@ -88,6 +88,43 @@ fn forms_manage_receivers_and_quotas_and_show_no_url() {
 mod long {
     use super::*;
 
+    /// The first link of `page` that contains `part`.
+    #[track_caller]
+    fn link(page: &str, part: &str) -> String {
+        let link = page.split('"').find(|it| it.contains(part)).unwrap();
+        link.trim_start_matches("/console").replace("&#38;", "&")
+    }
+
+    #[test]
+    fn forms_create_a_repository_change_a_job_and_replace_a_volume() {
+        let site = start();
+        site.attach("web", "shop/db").unwrap().write(0, b"orders").unwrap();
+        let (dir, key) = (site.cluster.directory().join("repo"), "5a".repeat(32));
+        let fields = format!("name=disk&location={}&key_file={key}&create=true", dir.display());
+        site.accept("root", "/backups/repositories/add", &fields);
+        let job = "name=nightly&repository=disk&at=02:00&keep=daily:2&limit_rate=1MiB";
+        site.accept("root", "/backups/jobs/add", job);
+        let form = link(&site.page("root", "/backups"), "/jobs/edit?");
+        check(&site.page("root", &form), &["value=\"02:00\"", "value=\"daily:2\""], &[]);
+        let changed = "repository=disk&at=&every_seconds=24h&keep=daily:5&limit_rate=";
+        assert_eq!(site.submit("shop", &form, changed).status, 403);
+        site.accept("root", &form, changed);
+        let job = site.send("root", "GET", "/api/v1/jobs/nightly", "").body;
+        check(&job, &["daily:5", "86400"], &["02:00", "1048576"]);
+
+        let backups = || site.page("root", "/backups/show?name=shop/db");
+        let form = link(&backups(), "/backups/now?");
+        assert_eq!(site.submit("shop", &form, "repository=disk").status, 403);
+        let backup = site.accept("root", &form, "repository=disk");
+        wait_until("the backup", || site.page("root", &backup).contains(">Done<"));
+        site.attach("web", "shop/db").unwrap().write(0, b"broken").unwrap();
+        let form = link(&backups(), "/backups/overwrite?");
+        assert_eq!(site.submit("billing", &form, "").status, 404);
+        let restore = site.accept("shop", &form, "");
+        wait_until("the restore", || site.page("shop", &restore).contains(">Done<"));
+        assert_eq!(site.attach("web", "shop/db").unwrap().read(0, 6).unwrap(), b"orders");
+    }
+
     #[test]
     fn forms_back_up_and_a_project_restores_only_its_own_deleted_volume() {
         let site = start();
@@ -114,9 +151,7 @@ mod long {
         site.run("shop", "volume rm shop/db --with-snapshots --force --yes");
         check(&site.page("shop", "/backups"), &["Deleted or renamed"], &[dir.to_str().unwrap()]);
 
-        let backups = site.page("shop", "/backups/show?name=shop/db");
-        let form = backups.split('"').find(|it| it.contains("/backups/restore?")).unwrap();
-        let form = form.trim_start_matches("/console").replace("&#38;", "&");
+        let form = link(&site.page("shop", "/backups/show?name=shop/db"), "/backups/restore?");
         check(&site.page("billing", "/backups/show?name=shop/db"), &[], &["/restore"]);
         assert_eq!(site.submit("billing", &form, "new_name=billing/db").status, 404);
         assert_eq!(site.submit("shop", &form, "new_name=billing/db").status, 403);
