@@ -339,6 +339,9 @@ fn the_first_sentence_names_the_worst_problem_and_its_cause() {
     let mut dark = start(json!([shard(0, "down", &["n1"])]), json!([]));
     dark.cluster.nodes_up = 0;
     assert_eq!(text_of(&dark, "sentence"), "No node answers, so all volumes may be waiting.");
+    let removal = json!({"kind": "machine_removed", "message": "it was removed", "advice": "go"});
+    let removed = start(json!([shard(0, "down", &[])]), json!([removal]));
+    assert_eq!(text_of(&removed, "sentence"), "It was removed.");
 }
 
 #[test]

@@ -110,6 +110,18 @@ fn a_failing_receiver_is_a_warning_that_shows_no_secret() {
 }
 
 #[test]
+fn an_overdue_mirror_hides_no_later_one() {
+    let (_cluster, operator) = start(builder());
+    let ops = add(&operator, "ops");
+    for (count, (volume, year)) in (1..).zip([("retired", 2020), ("orders", 2021)]) {
+        let labels = format!("-l cinderblock/last-mirror={year}-01-01T00:00:00Z");
+        operator.run(&format!("volume create {volume} --size 1MiB {labels}"), 0);
+        let problem = &ops.inbox.wait_for(volume).json()["problems"][0];
+        assert!(problem["state"] == "new" && problem["count"] == count, "{problem}");
+    }
+}
+
+#[test]
 fn heartbeats_stop_while_no_problem_reaches_anybody() {
     let (_cluster, operator) = start(builder());
     let [ops, chat, alive] = ["ops", "chat", "alive --heartbeat 1s"].map(|it| add(&operator, it));
