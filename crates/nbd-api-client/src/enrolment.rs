@@ -37,6 +37,8 @@ pub enum EnrolError {
     #[error("{0}")]
     Conflict(String),
     #[error("{0}")]
+    NameTaken(String),
+    #[error("{0}")]
     Unavailable(String),
     #[error("{0}")]
     Invalid(String),
@@ -150,6 +152,9 @@ fn attempt(
         },
         (Error::Response(response), text) => match response.status.as_u16() {
             401 | 403 => Miss::Final(EnrolError::Denied(text)),
+            409 if error.problem_type() == Some(nbd_api::ProblemType::NameTaken) => {
+                Miss::Final(EnrolError::NameTaken(text))
+            }
             409 => Miss::Final(EnrolError::Conflict(text)),
             429 | 500.. => Miss::Busy(text),
             _ => Miss::Final(EnrolError::Invalid(text)),

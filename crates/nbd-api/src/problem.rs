@@ -54,6 +54,9 @@ pub enum ProblemType {
     /// 409: a project's quota, or the limit on volumes or snapshots, is reached.
     #[serde(rename = "/problems/limit-reached")]
     LimitReached,
+    /// 409: another machine, client or admin has this name.
+    #[serde(rename = "/problems/name-taken")]
+    NameTaken,
     /// 409: the current state does not allow the request.
     #[serde(rename = "/problems/conflict")]
     Conflict,

@@ -41,6 +41,12 @@ pub enum Error {
     Shared,
     #[error("the invitation {0}: get a new one with `nbdctl invite`")]
     Uninvited(&'static str),
+    /// `way` says how to choose another name, and `kind` is that of the invitation.
+    #[error(
+        "the name {name:?} is taken: choose another one{way}, or replace its holder with \
+         `nbdctl invite {kind} {name} --replace`"
+    )]
+    NotReplaced { name: String, way: &'static str, kind: &'static str },
     /// The state of a shared record forbids the change. The text ends with the remedy.
     #[error("{0}")]
     Refused(String),

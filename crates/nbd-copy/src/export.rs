@@ -117,7 +117,7 @@ pub fn to_file<'a>(
 ) -> Call<'a, ()> {
     progress.call(async move {
         let volume = source.endpoint.clone();
-        write_file(options, source, progress).await?;
+        write_file(options, source, progress).await.map_err(|it| too_large(it, options))?;
         warn_of_format(options, &volume, progress).await;
         Ok(())
     })
@@ -392,6 +392,17 @@ pub(super) fn complete(part: &Path, file: &Path, overwrite: bool) -> Result<()> 
     let directory = directory_of(file);
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
     synced.with_context(|| format!("sync {}", directory.display()))
+}
+
+/// Adds advice if the file system allows no raw image of this size, however few data it has.
+fn too_large(error: anyhow::Error, options: &Options) -> Failure {
+    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
+    let is_too_large = causes.any(|cause| cause.kind() == std::io::ErrorKind::FileTooLarge);
+    let failure = Failure::from(error);
+    match is_too_large && options.format == RAW {
+        true => failure.hint("with --format qcow2, the file is only as large as the data"),
+        false => failure,
+    }
 }
 
 /// Adds advice to an error that a full disk caused.

@@ -83,11 +83,13 @@ impl AccessRecord {
         if let Some(index) = self.0.find(name).ok().filter(is_reusable) {
             let holder = &self.0.holders[index];
             if !holder.is_revoked() && (!invited.replace || is_part_of_machine(holder)) {
-                return Err(Error::Refused(format!(
-                    "the name {name:?} is taken: choose another one, or replace its holder with \
-                     `nbdctl invite {} {name} --replace`",
-                    invited.kind.as_str()
-                )));
+                let (name, kind) = (name.to_owned(), invited.kind.as_str());
+                let way = match (role, &invited.name) {
+                    (Role::Node, None) => " with --node NAME",
+                    (Role::Node, Some(_)) => " in the invitation and with --node NAME",
+                    _ => "",
+                };
+                return Err(Error::NotReplaced { name, way, kind });
             }
             self.revoke_name(name);
             let holder = &mut self.0.holders[index];

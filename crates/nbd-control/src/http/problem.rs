@@ -25,6 +25,7 @@ pub(crate) const ALL: &[ProblemType] = &[
     ProblemType::SnapshotHasClones,
     ProblemType::UpgradeRequired,
     ProblemType::LimitReached,
+    ProblemType::NameTaken,
     ProblemType::Conflict,
     ProblemType::TooLarge,
     ProblemType::UnsupportedMediaType,

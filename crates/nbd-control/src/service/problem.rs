@@ -182,6 +182,7 @@ impl From<nbd_ca::Error> for ErrorResponse {
             | E::OtherProject(_)
             | E::ChangeInProgress
             | E::Refused(_) => ProblemType::Conflict,
+            E::NotReplaced { .. } => ProblemType::NameTaken,
             _ => {
                 tracing::error!(%error, "the CA cannot sign");
                 return Self::unavailable("the CA cannot sign: see the log of the control API");
@@ -204,6 +205,7 @@ pub(crate) const fn code_and_title(kind: ProblemType) -> (u16, &'static str) {
         ProblemType::VolumeAttached => (409, "The volume is attached"),
         ProblemType::VolumeShrinks => (409, "The volume would become smaller"),
         ProblemType::VolumeHasSnapshots => (409, "The volume has snapshots"),
+        ProblemType::NameTaken => (409, "The name is taken"),
         ProblemType::SnapshotExists => (409, "The snapshot exists already"),
         ProblemType::SnapshotAttached => (409, "The snapshot is attached"),
         ProblemType::SnapshotHasClones => (409, "Clones need the snapshot"),

@@ -98,7 +98,7 @@ impl From<Error> for Failure {
         let message = error.to_string();
         let (code, hint) = match error {
             Error::InvalidName { .. } => return Self::usage(message),
-            Error::SimilarName { .. } | Error::OtherProject(_) => {
+            Error::SimilarName { .. } | Error::OtherProject(_) | Error::NotReplaced { .. } => {
                 return Self::new(CONFLICT, message);
             }
             Error::Missing(_) => (

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use nbd_copy::export::{Options, Source};
 use nbd_copy::repository::with_leases;
-use nbd_copy::{BackupImage, export_name};
+use nbd_copy::{BackupImage, RAW, export_name, format};
 use serde_json::json;
 
 use super::Target;
 use crate::api::ApiFlags;
 use crate::commands::export;
-use crate::copying::{ChoiceFlags, ProgressDisplay, is_stream, print_json};
+use crate::copying::{ChoiceFlags, ProgressDisplay, is_stream, launch_child, print_json};
 use crate::failure::Failure;
 
 /// Flags of `nbdctl repo export`.
@@ -35,6 +35,10 @@ pub(super) struct Args {
     #[command(flatten)]
     choice: ChoiceFlags,
 
+    /// The image format: raw, or any format that qemu-img can write, such as qcow2.
+    #[arg(long, default_value = RAW, value_parser = format::writable)]
+    format: String,
+
     /// Replace an existing file.
     #[arg(long)]
     overwrite: bool,
@@ -47,7 +51,13 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let (Args { volume, file, overwrite, .. }, choice) = (args, args.choice.get());
     let raw = Options::raw(export_name(volume)?, file.clone());
-    let options = Options { overwrite: *overwrite, zero_damaged: choice.zero_damaged, ..raw };
+    let options = Options {
+        format: args.format.clone(),
+        launcher: launch_child,
+        overwrite: *overwrite,
+        zero_damaged: choice.zero_damaged,
+        ..raw
+    };
     export::check_target(&options, progress)?;
     let repository = args.repository.open().await?;
     let backup = choice.require(&repository, &[volume], progress).await?.remove(0);

@@ -254,9 +254,10 @@ impl Joining {
     }
 
     fn refused(&self, error: EnrolError, machine: Option<&Machine>) -> Result<Progress, Failure> {
+        let is_taken = matches!(error, EnrolError::NameTaken(_));
         let failure = match error {
             EnrolError::Denied(why) => Failure::new(NOT_ALLOWED, why),
-            EnrolError::Conflict(why) => Failure::new(CONFLICT, why),
+            EnrolError::Conflict(why) | EnrolError::NameTaken(why) => Failure::new(CONFLICT, why),
             EnrolError::Unavailable(why) if address::are_own(&self.token.addresses) => {
                 Failure::new(UNAVAILABLE, why).hint(OWN_ADDRESS_HINT)
             }
@@ -282,9 +283,14 @@ impl Joining {
         if standing::is_revoked(&self.layout, name, &self.token.addresses) {
             return Err(failure);
         }
-        print_err(&format!(
-            "warning: {name} has joined before, and keeps its certificates: {failure}"
-        ));
+        let kept = format!("{name} has joined before, and keeps its certificates");
+        // The machine itself holds the name, so nothing is wrong.
+        let is_own = is_taken && machine.is_some_and(|it| it.application().name == *name);
+        print_err(&if is_own {
+            format!("note: {kept}")
+        } else {
+            format!("warning: {kept}: {failure}")
+        });
         Ok(earlier.clone())
     }
 }

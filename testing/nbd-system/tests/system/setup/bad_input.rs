@@ -49,9 +49,16 @@ fn a_refused_join_leaves_no_file_and_costs_no_use() {
     refuses(&mut c.command(&["join", &a.invite(&["client", "web"])]), 64, "for a client");
     refuses(c.command(&["join", &token]).arg("--data-dir").arg(a.dir.join("a")), 3, "node a");
     refuses(&mut twin.command(&["join", &token]), 3, "--replace");
-    let _b = Machine::join(root.path(), "b", &token);
+    refuses(&mut twin.command(&["join", &token]), 3, "with --node NAME");
+    let mut b = Machine::join(root.path(), "b", &token);
     refuses(&mut c.command(&["join", &token]), 5, "invit");
     assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
+
+    // A playbook makes a new invitation in each run.
+    let token = a.invite(&["machine"]);
+    b.stop();
+    b.start_with(&["join", &token]);
+    assert!(b.errors().contains("b has joined before") && !b.errors().contains("is taken"));
 }
 
 mod long {
