@@ -21,8 +21,17 @@ pub struct Group {
 
 impl Backup {
     /// The time by which rules and searches choose the backup. It is the same in a whole group.
-    pub(crate) fn time(&self) -> Timestamp {
+    #[must_use]
+    pub fn time(&self) -> Timestamp {
         self.group.as_ref().map_or(self.snapshot.created, |group| group.time)
+    }
+
+    /// The names of the labels by which a job has selected the volume for its group.
+    #[must_use]
+    pub fn group_labels(&self) -> Vec<&str> {
+        let job = self.job.as_ref().filter(|_| self.group.is_some());
+        let labels = job.and_then(|job| job.settings.get("labels")?.as_object());
+        labels.into_iter().flat_map(|labels| labels.keys().map(String::as_str)).collect()
     }
 
     /// The directories of the volumes in its group.
@@ -66,6 +75,25 @@ impl Repository {
     pub async fn is_group_incomplete(&self, volume: VolumeId, id: Id) -> Result<bool> {
         let Some(backup) = self.find_id(volume, id).await? else { return Ok(false) };
         Ok(backup.group.is_some() && self.group_states(&[backup]).await?.complete.is_empty())
+    }
+
+    /// The backups of `members` in the newest group that has one of each.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn newest_group_of(&self, members: &[VolumeId]) -> Result<Option<Vec<Backup>>> {
+        let Some(first) = members.first() else { return Ok(None) };
+        let backups = self.list(*first).await?.backups;
+        'groups: for group in backups.iter().rev().filter_map(|it| it.group.as_ref()) {
+            let mut found = Vec::new();
+            for member in members {
+                let Some(id) = group.backups.get(member) else { continue 'groups };
+                let Some(backup) = self.find_id(*member, *id).await? else { continue 'groups };
+                found.push(backup);
+            }
+            return Ok(Some(found));
+        }
+        Ok(None)
     }
 
     /// Whether each backup in the group of `backup` has its manifest, its indexes and its packs.

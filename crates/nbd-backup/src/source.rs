@@ -4,6 +4,8 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::{Id, Key, Repository};
+
 /// Why a [`Source`] failed.
 pub type SourceError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -16,6 +18,11 @@ pub trait Source: Send + Sync {
     /// The other snapshots of the volume. A backup may build on one, and never deletes it.
     async fn other_snapshots(&self) -> Result<Vec<Snapshot>, SourceError> {
         Ok(Vec::new())
+    }
+
+    /// Those of the listed snapshots that carry a [proof](Repository::proof_of_base), each with it.
+    fn proofs(&self) -> Vec<(Snapshot, Id)> {
+        Vec::new()
     }
 
     /// Takes a snapshot that belongs to this repository.
@@ -61,6 +68,23 @@ pub struct Snapshot {
     pub size: u64,
     /// The time by the cluster's clock.
     pub created: Timestamp,
+}
+
+impl Snapshot {
+    pub(crate) fn proof(&self, key: &Key, backup: Id) -> Id {
+        let Self { cluster, id, name, size, created } = self;
+        let all = serde_json::json!([backup, cluster, id, name, size, created]);
+        key.hash("base", &all.to_string())
+    }
+}
+
+impl Repository {
+    /// States that `snapshot` has the content of `backup`, so that later backups may build on it.
+    /// Only a holder of the key can make a proof, and it fits no other snapshot or backup.
+    #[must_use]
+    pub fn proof_of_base(&self, backup: Id, snapshot: &Snapshot) -> Id {
+        snapshot.proof(&self.key, backup)
+    }
 }
 
 /// One page of changed ranges.

@@ -20,6 +20,7 @@ use nbd_api_client::requests;
 use nbd_backup::{BackupReport, PruneOptions, Repository};
 use nbd_model::is_snapshot_name;
 
+pub(crate) use self::incremental::cluster_id;
 pub use self::job::{Attempt, JobBackups, JobRules};
 use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, Invalid, NotFound, Unavailable};

@@ -1,11 +1,13 @@
 //! Creates the volumes of a backup, and imports their data.
 //!
 //! - `saved`: finds the volumes in a repository or a directory of images.
-//! - `groups`: warns if the chosen backups mix groups.
+//! - `groups`: keeps the backups of a group together, or warns.
 //! - `volume`: plans and carries out the restore of one volume.
 //! - `refill`: writes what differs into an existing volume.
 //! - `bookmark`: records the progress for the next run.
+//! - `base`: leaves a snapshot for the next backup.
 
+mod base;
 mod bookmark;
 mod groups;
 mod refill;
@@ -108,7 +110,7 @@ pub fn run_one<'a>(
     progress.call(with_leases(progress, move |leases| async move {
         let image = BackupImage::leased(repository, backup, false, &leases).await?;
         let mut saved = SavedVolume::of_backup(&target.name, image);
-        saved.prepare(target.is_copy.then_some(target.name.as_str()));
+        saved.prepare(target.is_copy.then_some(target.name.as_str()), progress);
         let options = Options { overwrite: target.overwrite, ..Options::default() };
         let (rival, journal) = (Rival::Replace, Some(journal));
         let restore = Restore { options: &options, cluster, progress, rival, journal };

@@ -51,11 +51,21 @@ impl Survey {
         let previous = read(context, complete.last().copied(), &mut warnings).await?;
         let partial = read(context, names.last().filter(|it| it.partial), &mut warnings).await?;
         // The newest backup can be of a chosen snapshot that is gone, or of another cluster.
-        let mut base = previous.clone().filter(|it| existing.contains(&it.snapshot));
+        let mut proofs = source.proofs();
+        proofs.retain(|(snapshot, _)| existing.contains(snapshot));
+        let as_base = |mut backup: Backup| {
+            if !existing.contains(&backup.snapshot) {
+                // A restore may have left an equal snapshot.
+                let equal =
+                    proofs.iter().find(|(it, proof)| it.proof(&volume.key, backup.id) == *proof);
+                backup.snapshot = equal?.0.clone();
+            }
+            Some(backup)
+        };
+        let mut base = previous.clone().and_then(as_base);
         let mut older = Vec::from(&complete[..complete.len().saturating_sub(1)]);
         while let Some(name) = older.pop().filter(|_| base.is_none() && !existing.is_empty()) {
-            base = read(context, Some(name), &mut warnings).await?;
-            base = base.filter(|it| existing.contains(&it.snapshot));
+            base = read(context, Some(name), &mut warnings).await?.and_then(as_base);
         }
         let found_damage = !warnings.is_empty();
         let reason = match (complete.last(), &previous) {

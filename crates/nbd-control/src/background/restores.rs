@@ -3,9 +3,11 @@
 //! - `request`: checks a request, and chooses its backup.
 //! - `record`: the waiting, running and recently ended restores in shard 0.
 //! - `runner`: does the work under a lease.
+//! - `rollback`: undoes a cancelled restore.
 
 mod record;
 mod request;
+mod rollback;
 mod runner;
 
 use nbd_api::operation::{Operation, OperationKind, OperationState};
@@ -37,12 +39,15 @@ pub(crate) async fn cancel(api: &Scope, id: &str) -> Result<(), ErrorResponse> {
         if restore.end.is_some_and(|end| end.outcome != Outcome::Cancelled) {
             return Err(ErrorResponse::conflict("the restore has ended already"));
         }
-        Ok(record.end(id, Outcome::Cancelled, Timestamp::now()).then_some(restore.volume))
+        Ok(record.end(id, Outcome::Cancelled, Timestamp::now()).then_some(restore))
     };
-    if let Some(volume) = api.change_stored(cancel).await? {
-        api.record(
-            Event::of(EventKind::RestoreCancelled, format!("cancelled {id}")).of_volume(&volume),
-        );
+    if let Some(restore) = api.change_stored(cancel).await? {
+        let event = Event::of(EventKind::RestoreCancelled, format!("cancelled {id}"));
+        api.record(event.of_volume(&restore.volume));
+        // The operation says what to do with a volume that stays unfinished.
+        if let Err(error) = rollback::run(api, &restore).await {
+            tracing::warn!(id, cause = %error.problem().detail, "cannot undo a cancelled restore");
+        }
     }
     Ok(())
 }

@@ -4,6 +4,9 @@ use nbd_api::{LAST_BACKUP_LABEL, Volume};
 use nbd_backup::{Id, LiveVolume, Origin, Snapshot, VolumeId};
 pub(crate) use nbd_model::label_names::RESTORED_LABEL;
 
+/// On the snapshot that a restore leaves: the proof that it equals the restored backup.
+pub(crate) const PROOF_LABEL: &str = "cinderblock/backup-proof";
+
 pub(crate) fn origin(volume: &Volume) -> Origin {
     Origin { id: volume.id.clone(), created: volume.created }
 }

@@ -96,7 +96,7 @@ pub(super) async fn run(
 
 /// The ID of the cluster. It is empty if the cluster has none; only their random names then tell
 /// its snapshots from those of other clusters.
-async fn cluster_id(cluster: &ManagedCluster) -> Result<String, Failure> {
+pub(crate) async fn cluster_id(cluster: &ManagedCluster) -> Result<String, Failure> {
     let started_at = Instant::now();
     loop {
         let about = cluster.ask(requests::cluster()).await?;

@@ -8,7 +8,7 @@ use nbd_api_client::requests;
 use nbd_backup::{ChangedRange, Changes, Id, Snapshot, Source, SourceError};
 use tokio::sync::Mutex;
 
-use super::identity::{identity_of, origin};
+use super::identity::{PROOF_LABEL, identity_of, origin};
 use super::{IS_IMPORTING, WhyUnfit, refusal};
 use crate::endpoint::Endpoint;
 use crate::engine::lock;
@@ -134,6 +134,14 @@ impl Source for VolumeSource<'_> {
 
     async fn other_snapshots(&self) -> Result<Vec<Snapshot>, SourceError> {
         Ok(self.list_if(|it| !self.is_own(it)).await?)
+    }
+
+    fn proofs(&self) -> Vec<(Snapshot, Id)> {
+        let with_proof = |it: &nbd_api::Snapshot| {
+            let proof = it.labels.get(PROOF_LABEL)?.parse().ok()?;
+            Some((identity_of(self.cluster_id, it), proof))
+        };
+        lock(&self.known).iter().filter_map(with_proof).collect()
     }
 
     async fn take_snapshot(&self, name: &str) -> Result<Snapshot, SourceError> {

@@ -18,8 +18,8 @@ use crate::failure::Failure;
 use crate::managed::ManagedCluster;
 use crate::{fill, human};
 
-/// This label, and the one that links the volume to its backups.
-const OWN_LABELS: usize = 2;
+/// This label, the one that links the volume to its backups, and the time of the last one.
+const OWN_LABELS: usize = 3;
 
 /// The progress of one run on one volume.
 pub(super) struct Bookmark<'a> {
@@ -82,6 +82,17 @@ impl<'a> Bookmark<'a> {
         // The copy needs no control API, so it must not wait for one.
         self.set(self.request(Some(value)).once()).await;
         self.due = Some(Instant::now() + self.cluster.options.progress_interval());
+    }
+
+    /// Records for this writer and its `heir` that all `size` bytes are restored. Returns the mark.
+    pub(super) async fn hand_over(&mut self, size: u64, heir: &str) -> Result<String, Failure> {
+        let mark = format!("{} {} {heir}", size - size % CHUNK_BYTES, self.writer);
+        self.is_set = true;
+        self.cluster.ask(self.request(Some(mark.clone()))).await.map(|_| mark)
+    }
+
+    pub(super) fn is_on(volume: &Volume, mark: &str) -> bool {
+        volume.labels.get(RESTORE_PROGRESS_LABEL).is_some_and(|label| label == mark)
     }
 
     /// Copies all of `source` into a new volume.

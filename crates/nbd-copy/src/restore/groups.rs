@@ -1,12 +1,47 @@
-//! Warns if a restore tears apart volumes that were backed up together.
+//! Keeps volumes together that were backed up together, and warns if a restore tears them apart.
 
 use std::collections::BTreeMap;
 
-use nbd_backup::{Group, VolumeId};
+use nbd_backup::{Backup, Group, Repository, VolumeId};
 
+use super::Options;
 use super::saved::{Image, SavedVolume};
 use super::volume::Step;
-use crate::{Progress, human};
+use crate::{Failure, Progress, human};
+
+/// Replaces the newest `backups` by those of an earlier group, where a run has not finished.
+pub(super) async fn align(
+    options: &Options,
+    repository: &Repository,
+    backups: &mut [Backup],
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let groups = backups.iter().filter_map(|it| it.group.clone());
+    for group in BTreeMap::from_iter(groups.map(|it| ((it.time, it.id.clone()), it))).values() {
+        let wanted = |backup: &Backup| group.backups.get(&repository.directory_of(backup));
+        // A later backup has data that no group has, so only the user may leave it out.
+        let is_member = |it: &Backup| wanted(it).is_some() && it.time() <= group.time;
+        let members = Vec::from_iter(backups.iter_mut().filter(|it| is_member(it)));
+        if members.iter().all(|it| wanted(it) == Some(&it.id)) {
+            continue;
+        }
+        let directories = Vec::from_iter(members.iter().map(|it| repository.directory_of(it)));
+        let whole = repository.newest_group_of(&directories).await?;
+        let whole = whole.filter(|all| all.iter().all(|it| options.selects(&it.settings.labels)));
+        for (chosen, earlier) in members.into_iter().zip(whole.unwrap_or_default()) {
+            if chosen.id != earlier.id {
+                let (name, id, time) = (human::name(&chosen.volume), chosen.id, chosen.time());
+                progress.warn(&format!(
+                    "warning: leaving out the newer backup {id} of {name} from {time:.3}, because \
+                     the others of its group are missing; taking the group of {:.3}",
+                    earlier.time()
+                ));
+                *chosen = earlier;
+            }
+        }
+    }
+    Ok(())
+}
 
 /// Volumes that no group ties together cause no warning.
 pub(super) fn warn_of_mix(volumes: &[SavedVolume], progress: &Progress) {

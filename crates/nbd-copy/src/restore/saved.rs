@@ -6,16 +6,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nbd_access::RULE_PREFIX;
+use nbd_api::claims::{KEPT_LABELS, KEPT_SCHEDULE_LABEL};
 use nbd_api::kubernetes::CLAIM_LABEL;
 use nbd_api::{
-    CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, Labels, MIRROR_LABEL, RESTORE_PROGRESS_LABEL,
-    STANDBY_OF_LABEL, Volume, VolumeSettings,
+    CopyKind, DELETED_LABEL, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, Labels, MIRROR_LABEL,
+    RESTORE_PROGRESS_LABEL, STANDBY_OF_LABEL, Volume, VolumeSettings,
 };
 use nbd_backup::{Backup, Deletions, Leases, Repository};
 use nbd_service::units::parse_age;
 
 use super::Options;
-use super::groups::warn_of_mix;
+use super::groups::{align, warn_of_mix};
 use crate::backup::identity::{RESTORED_LABEL, origin, restored_label};
 use crate::backup_choice::{At, warn_of_namesake};
 use crate::backup_image::BackupImage;
@@ -57,7 +58,13 @@ impl SavedVolume {
     }
 
     /// Drops the labels that the restored volume must not inherit. With a name, it becomes a copy.
-    pub(super) fn prepare(&mut self, copy_name: Option<&str>) {
+    pub(super) fn prepare(&mut self, copy_name: Option<&str>, progress: &Progress) {
+        // The deletion of a claim has stopped its schedule.
+        let VolumeSettings { labels, snapshot_schedule, .. } = &mut self.settings;
+        if labels.remove(DELETED_LABEL).is_some() && snapshot_schedule.is_none() {
+            *snapshot_schedule = labels.remove(KEPT_SCHEDULE_LABEL);
+        }
+        labels.retain(|label, _| !KEPT_LABELS.contains(&label.as_str()));
         self.settings.labels.retain(|label, _| !is_copy_record(label));
         // Earlier releases stored and ignored an age that the cluster now refuses.
         let is_valid =
@@ -67,6 +74,27 @@ impl SavedVolume {
             (self.name, self.is_copy) = (name.to_owned(), true);
             self.settings.labels.retain(|label, _| !label.starts_with(RULE_PREFIX));
             self.settings.labels.remove(CLAIM_LABEL);
+            self.leave_group(progress);
+        }
+    }
+
+    /// A copy in the group of its original would fail the group's backups while it is unfinished.
+    fn leave_group(&mut self, progress: &Progress) {
+        let Image::Backup(image) = &self.image else { return };
+        for label in image.backup.group_labels() {
+            let Some(value) = self.settings.labels.remove(label) else { continue };
+            let (name, label) = (human::name(&self.name), human::name(&format!("{label}={value}")));
+            progress.warn(&format!(
+                "note: the copy {name} lacks the label {label}, so it joins no group of backups"
+            ));
+        }
+    }
+
+    /// The backup in a repository, if the volume is restored under its own name.
+    pub(super) fn original(&self) -> Option<&BackupImage> {
+        match &self.image {
+            Image::Backup(image) if !self.is_copy => Some(image),
+            _ => None,
         }
     }
 
@@ -142,7 +170,7 @@ impl Options {
         [MANIFEST_FILE, UNFINISHED_FILE].iter().any(|it| self.source.join(it).exists())
     }
 
-    fn selects(&self, labels: &Labels) -> bool {
+    pub(super) fn selects(&self, labels: &Labels) -> bool {
         self.labels.iter().all(|(name, value)| labels.get(name) == Some(value))
     }
 
@@ -164,7 +192,7 @@ impl Options {
 /// Whether a label records the copies of one volume. No other may inherit it.
 pub(super) fn is_copy_record(label: &str) -> bool {
     [LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, RESTORED_LABEL, STANDBY_OF_LABEL].contains(&label)
-        || label == RESTORE_PROGRESS_LABEL
+        || [RESTORE_PROGRESS_LABEL, "cinderblock/no-backup"].contains(&label)
         || label.starts_with(MIRROR_LABEL) && label != CopyKind::Mirror.max_age_label()
 }
 
@@ -192,7 +220,7 @@ pub(super) async fn selected(
     warn_of_mix(&volumes, progress);
     for saved in &mut volumes {
         let copy_name = options.new_name.as_deref().filter(|name| *name != saved.name);
-        saved.prepare(copy_name);
+        saved.prepare(copy_name, progress);
     }
     Ok(volumes)
 }
@@ -205,7 +233,7 @@ async fn in_repository(
     progress: &Progress,
 ) -> Result<Vec<SavedVolume>, Failure> {
     let names = Vec::from_iter(BTreeSet::from_iter(options.names.iter().map(String::as_str)));
-    let backups = match names.is_empty() {
+    let mut backups = match names.is_empty() {
         true => of_all_volumes(options, repository, failed, progress).await?,
         false => options.choice.require(repository, &names, progress).await?,
     };
@@ -215,11 +243,17 @@ async fn in_repository(
             return Err(options.choice.missing("the repository"));
         }
     }
+    // A backup may be from before a rename.
+    let names = match names.is_empty() {
+        true => Vec::from_iter(backups.iter().map(|backup| backup.volume.clone())),
+        false => Vec::from_iter(names.into_iter().map(str::to_owned)),
+    };
+    if options.choice.at.is_none() {
+        align(options, repository, &mut backups, progress).await?;
+    }
     let mut volumes = Vec::new();
-    for (at, backup) in backups.into_iter().enumerate() {
+    for (name, backup) in names.iter().zip(backups) {
         let image = BackupImage::leased(repository, &backup, options.choice.zero_damaged, leases);
-        // The backup may be from before a rename.
-        let name = names.get(at).copied().unwrap_or(backup.volume.as_str());
         volumes.push(SavedVolume::of_backup(name, image.await?));
     }
     Ok(volumes)

@@ -11,14 +11,15 @@ use std::time::Instant;
 
 use nbd_access::{Labels, RULE_PREFIX, rule_labels};
 use nbd_api::{
-    BeginFill, FillKind, Timestamp, UpdateVolume, Volume, VolumeDetails, VolumeSettings,
+    BeginFill, FillKind, LAST_BACKUP_LABEL, Timestamp, UpdateVolume, Volume, VolumeDetails,
+    VolumeSettings,
 };
 use nbd_model::limits::LABELS_MAX;
 
 use super::bookmark::Bookmark;
 use super::refill::{Refill, TEMPORARY};
 use super::saved::{Image, SavedVolume, is_copy_record};
-use super::{Journal, Milestone, Options};
+use super::{Journal, Milestone, Options, base};
 use crate::failure::FailureKind::{Conflict, Unavailable};
 use crate::failure::{Failure, FailureCause};
 use crate::fill::{self, Rival};
@@ -256,7 +257,8 @@ impl Restore<'_> {
         };
         self.note_rules(&volume);
         let mut bookmark = Bookmark::new(cluster, saved, &volume.labels, &begin.writer);
-        let (writer, source) = (cluster.attach_filler(volume, &begin.writer).await?, saved.open()?);
+        let (mut writer, source) =
+            (cluster.attach_filler(volume, &begin.writer).await?, saved.open()?);
         let filled = async {
             self.reach(Milestone::Begun { is_resumed: false }).await?;
             bookmark.copy(&source, &writer.endpoint).await?;
@@ -265,6 +267,7 @@ impl Restore<'_> {
             }
             self.finish(saved, &writer.confirm().await?.volume).await?;
             self.reach(Milestone::Written { saved_as: None }).await?;
+            base::leave(saved, &mut writer, &mut bookmark).await?;
             writer.end_fill(None).await
         };
         if let Err(failure) = filled.await {
@@ -361,6 +364,11 @@ impl Restore<'_> {
             }
             let saved_as = saved_as.filter(|_| is_changed).cloned();
             self.reach(Milestone::Written { saved_as }).await?;
+            // An interrupted run has created the volume, so it has no content to return to.
+            let is_new = !was_whole && now.fill.as_ref().is_some_and(|it| it.snapshot.is_none());
+            if is_new && base.is_none() {
+                base::leave(saved, &mut refill.writer, &mut refill.bookmark).await?;
+            }
             match refill.writer.end_fill(base.as_ref().map(|base| base.id.as_str())).await {
                 Ok(_) => return Ok((!is_equal).then_some(is_changed)),
                 // The snapshot has too many ancestors, or was deleted.
@@ -469,6 +477,15 @@ impl Restore<'_> {
         if !labels.is_empty() {
             let update = UpdateVolume { labels, ..UpdateVolume::default() };
             self.add_setting(volume, update, "link to its backups").await?;
+        }
+        // Health then notices if no job backs the volume up.
+        if let Some(image) =
+            saved.original().filter(|_| !now.labels.contains_key(LAST_BACKUP_LABEL))
+        {
+            let time = format!("{:.0}", image.backup.snapshot.created);
+            let labels = [(LAST_BACKUP_LABEL.to_owned(), Some(time))].into();
+            let update = UpdateVolume { labels, ..UpdateVolume::default() };
+            self.add_setting(volume, update, "time of the last backup").await?;
         }
         let description = Some(description.clone());
         self.cluster

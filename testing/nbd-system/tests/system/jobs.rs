@@ -5,6 +5,7 @@ mod commands;
 mod long;
 mod outages;
 mod projects;
+mod restores;
 mod retention;
 mod support;
 mod together;

@@ -27,7 +27,25 @@ pub(super) struct Scan<T> {
     /// The state of the jobs at its start. `None` if it has replaced a slow scan already, because
     /// a frequent job would otherwise outdate each scan before it serves.
     jobs: Option<u64>,
+    /// Whether a restore has asked for it, and has got no answer yet.
+    is_owed: bool,
     result: Arc<T>,
+}
+
+/// Who asks for a scan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    List,
+    /// In an old scan, a name can mean a deleted namesake. So a restore takes one only if it
+    /// repeats a request that has timed out.
+    Restore,
+}
+
+/// Notes that a request has got its answer from the scan.
+pub(super) fn settle<T>(mut turn: Turn<T>, purpose: Purpose) {
+    if let Some(scan) = turn.as_mut().filter(|_| purpose == Purpose::Restore) {
+        scan.is_owed = false;
+    }
 }
 
 /// Waits for its turn, and runs `scan` unless another one serves. A scan outlives its request.
@@ -35,11 +53,15 @@ pub(super) struct Scan<T> {
 pub(super) async fn share<T: Send + Sync + 'static>(
     slot: Slot<T>,
     jobs: u64,
+    purpose: Purpose,
     scan: impl Future<Output = Result<T, String>> + Send + 'static,
 ) -> Result<(Arc<T>, Turn<T>), String> {
     let asked = Instant::now();
     let mut turn = Arc::clone(&slot).lock_owned().await;
-    let is_kept = |it: &Scan<T>| it.is_slow && it.jobs.is_none_or(|known| known == jobs);
+    let is_owed = purpose == Purpose::Restore;
+    let is_kept = |it: &Scan<T>| {
+        it.is_slow && it.jobs.is_none_or(|known| known == jobs) && (it.is_owed || !is_owed)
+    };
     if let Some(last) = turn.as_ref().filter(|it| is_kept(it) || it.began > asked) {
         return Ok((Arc::clone(&last.result), turn));
     }
@@ -49,7 +71,7 @@ pub(super) async fn share<T: Send + Sync + 'static>(
         let began = Instant::now();
         let result = scan.await.map(Arc::new);
         let is_slow = began.elapsed() > SLOW;
-        *turn = result.clone().ok().map(|result| Scan { began, is_slow, jobs, result });
+        *turn = result.clone().ok().map(|result| Scan { began, is_slow, jobs, is_owed, result });
         drop(sender.send(result.map(|result| (result, turn))));
         if is_slow {
             sleep(LIFE_MAX.min(began.elapsed() * LIFE_FACTOR)).await;
@@ -69,15 +91,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_slow_scan_serves_later_requests_and_only_for_a_while() {
         let slot = Slot::<u64>::default();
-        let request = async |seconds: u64, jobs: u64| {
+        let ask = async |seconds: u64, jobs: u64, purpose| {
             let scan = async move {
                 sleep(Duration::from_secs(seconds)).await;
                 Ok(seconds)
             };
-            let shared =
-                timeout(Duration::from_secs(20), share(Arc::clone(&slot), jobs, scan)).await;
-            shared.ok().map(|it| *it.unwrap().0)
+            let shared = share(Arc::clone(&slot), jobs, purpose, scan);
+            let (result, turn) = timeout(Duration::from_secs(20), shared).await.ok()?.unwrap();
+            settle(turn, purpose);
+            Some(*result)
         };
+        let request = async |seconds, jobs| ask(seconds, jobs, Purpose::List).await;
         assert_eq!(request(1, 0).await, Some(1));
         assert_eq!(request(2, 0).await, Some(2));
         assert_eq!(request(30, 0).await, None);
@@ -91,5 +115,12 @@ mod tests {
         assert_eq!(request(7, 1).await, Some(7));
         assert_eq!(request(30, 2).await, None);
         assert_eq!(request(31, 3).await, Some(30));
+        // A restore takes only the scan that it has waited for in vain, and only once.
+        let restore = async |seconds| ask(seconds, 3, Purpose::Restore).await;
+        assert_eq!(restore(8).await, Some(8));
+        assert_eq!(restore(32).await, None);
+        assert_eq!(request(1, 3).await, Some(32));
+        assert_eq!(restore(1).await, Some(32));
+        assert_eq!(restore(2).await, Some(2));
     }
 }

@@ -16,7 +16,8 @@ use tokio::time::{Instant, timeout};
 
 use super::questions::{Question, Reply, ask, ask_here};
 use super::reach::Reach;
-use super::{Entry, HIDDEN_CAUSE, json_bytes, scans};
+use super::scans::{self, Purpose};
+use super::{Entry, HIDDEN_CAUSE, json_bytes};
 use crate::background::{Background, Context};
 use crate::service::problem::ErrorResponse;
 
@@ -72,6 +73,9 @@ pub(crate) struct Summary {
     /// Only the search for a single backup finds this out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_group_incomplete: bool,
+    /// Whether a job has selected the volume for the group by labels.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_group_labels: bool,
     pub(crate) size: u64,
     /// Only the search itself needs them, and they might not fit into a note.
     #[serde(skip)]
@@ -153,14 +157,14 @@ impl Question for Search {
                 Arc::clone(slots.entry(entry.revision).or_default())
             };
             let jobs = crate::background::jobs::results_digest(api, &self.repository);
-            let shared = scans::share(slot, jobs, scan(Arc::clone(api), entry.clone()));
+            let is_newest = matches!(self.wanted, Wanted::Newest { .. });
+            let purpose = if is_newest { Purpose::Restore } else { Purpose::List };
+            let shared = scans::share(slot, jobs, purpose, scan(Arc::clone(api), entry.clone()));
             let shared = timeout(SCAN_PATIENCE, shared).await;
-            let (scanned, _turn) = shared.map_err(|_| STILL_SCANNING.to_owned())??;
-            api.copies
-                .threads
-                .run(self.run(scanned))
-                .await
-                .map_err(|error| entry.access.explain(&error))
+            let (scanned, turn) = shared.map_err(|_| STILL_SCANNING.to_owned())??;
+            let found = api.copies.threads.run(self.run(scanned)).await;
+            scans::settle(turn, purpose);
+            found.map_err(|error| entry.access.explain(&error))
         })
     }
 }
@@ -272,6 +276,7 @@ fn summaries<'a>(
         taken: backup.snapshot.created,
         group: backup.group.as_ref().map(|group| group.id.clone()),
         is_group_incomplete: false,
+        has_group_labels: !backup.group_labels().is_empty(),
         size: backup.snapshot.size,
         labels: backup.settings.labels.clone(),
     };
@@ -293,6 +298,7 @@ mod tests {
             taken: Timestamp::from_second(number.into()).unwrap(),
             group: None,
             is_group_incomplete: false,
+            has_group_labels: false,
             size: number.into(),
             labels: Labels::new(),
         }

@@ -54,6 +54,9 @@ pub(super) struct Restore {
     pub(super) group: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_group_incomplete: bool,
+    /// Whether a job has selected the original for the group by labels, which a copy then lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_group_labels: bool,
     /// The name of the restored volume.
     pub(super) volume: String,
     pub(super) is_copy: bool,
@@ -110,10 +113,14 @@ impl Restore {
     /// The newest backups of two volumes can be of different groups, as after a failed run.
     pub(super) fn group_advice(&self) -> Option<String> {
         let (id, time) = (self.group.as_ref()?, self.taken);
-        Some(if self.is_group_incomplete {
+        let advice = if self.is_group_incomplete {
             format!("warning: its group {id} is incomplete; see `nbdctl repo backups` for others")
         } else {
             format!("restore the other volumes of its group {id} with --at {time:.3}")
+        };
+        Some(match self.is_copy && self.has_group_labels {
+            true => format!("the copy lacks the labels of the group's job; {advice}"),
+            false => advice,
         })
     }
 }
@@ -214,6 +221,7 @@ mod tests {
             taken: NOW,
             group: None,
             is_group_incomplete: false,
+            has_group_labels: false,
             volume: name,
             is_copy: false,
             overwrite: false,

@@ -34,6 +34,7 @@ pub(crate) async fn start(
         taken: backup.taken,
         group: backup.group.clone(),
         is_group_incomplete: backup.is_group_incomplete,
+        has_group_labels: backup.has_group_labels,
         volume: volume.clone(),
         is_copy: *volume != request.volume,
         overwrite: request.overwrite,
