@@ -6,11 +6,11 @@ mod long {
     use std::time::{Duration, Instant};
 
     use nbd_ca::Addresses;
-    use nbd_testkit::{binary, noise, wait_until, without_settings};
+    use nbd_testkit::{noise, wait_until, without_settings};
     use serde_json::Value;
     use tempfile::TempDir;
 
-    use crate::setup::support::{Client, Machine, Member, SMALL_NODE};
+    use crate::setup::support::{Client, Machine, Member, SMALL_NODE, install};
     use crate::setup::traffic::{Traffic, target};
     use crate::up::support::exits;
 
@@ -130,13 +130,6 @@ mod long {
             let now = certificates(machine, &machine.name);
             now.iter().zip(&before).all(|(now, before)| now["serial"] != before["serial"])
         });
-    }
-
-    /// Puts a new file in the place of `program`, as a package manager does.
-    fn install(program: &Path) {
-        let new = program.with_extension("new");
-        fs::copy(binary("nbdctl"), &new).unwrap();
-        fs::rename(new, program).unwrap();
     }
 
     /// Cuts the power of all machines, and starts them with `program`. Each repeats its `join`.

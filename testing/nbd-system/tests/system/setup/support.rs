@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use nbd_testkit::process::{GroupGuard, Signal, send_signal};
-use nbd_testkit::{free_port, nbdctl, nbdctl_at, noise, wait_until};
+use nbd_testkit::{binary, free_port, nbdctl, nbdctl_at, noise, wait_until};
 use serde_json::Value;
 
 use super::clock;
@@ -50,6 +50,12 @@ pub(crate) trait Member {
     #[track_caller]
     fn json(&self, arguments: &[&str]) -> Value {
         serde_json::from_str(&self.run(&[arguments, &["--json"]].concat())).unwrap()
+    }
+
+    /// Like [`Self::run`], for arguments without spaces.
+    #[track_caller]
+    fn line(&self, line: &str) -> String {
+        self.run(&Vec::from_iter(line.split(' ')))
     }
 
     /// Runs `nbdctl invite`, and returns the token.
@@ -126,6 +132,13 @@ pub(crate) fn three_machines(root: &Path) -> [Machine; 3] {
     let [b, c] = ["b", "c"].map(|name| Machine::join(root, name, &a.token()));
     a.wait_for_three_copies();
     [a, b, c]
+}
+
+/// Puts a new file in the place of `program`, as a package manager does.
+pub(crate) fn install(program: &Path) {
+    let new = program.with_extension("new");
+    fs::copy(binary("nbdctl"), &new).unwrap();
+    fs::rename(new, program).unwrap();
 }
 
 impl Machine {
