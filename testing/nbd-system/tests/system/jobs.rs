@@ -6,6 +6,7 @@ mod long;
 mod names;
 mod outages;
 mod projects;
+mod restores;
 mod retention;
 mod support;
 mod together;
