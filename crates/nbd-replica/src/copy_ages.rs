@@ -59,7 +59,7 @@ pub(crate) fn set_gauges(shard: ShardId, all: &[v1::CopyAges]) {
 /// Nothing backs up a standby or an emptied claim.
 fn has_own_data(volume: &VolumeInfo) -> bool {
     let is_emptied = volume.labels.contains_key(DELETED_LABEL) && volume.size == EMPTIED_BYTES;
-    !is_emptied && !volume.fill.as_ref().is_some_and(Fill::is_standby)
+    !is_emptied && !volume.fill.as_deref().is_some_and(Fill::is_standby)
 }
 
 fn has(of_jobs: &v1::JobVolumes, volume: &VolumeInfo) -> bool {
@@ -70,7 +70,7 @@ fn has(of_jobs: &v1::JobVolumes, volume: &VolumeInfo) -> bool {
 
 /// Whether a mirror writes this standby, or reads a snapshot of this source.
 fn has_running_round(reader: &ShardReader, volume: &VolumeInfo) -> bool {
-    if volume.fill.as_ref().is_some_and(Fill::is_standby) {
+    if volume.fill.as_deref().is_some_and(Fill::is_standby) {
         return reader.sessions_of(volume.id) > 0;
     }
     reader.snapshots_of(volume.id).iter().any(|snapshot| {
