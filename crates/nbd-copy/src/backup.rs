@@ -21,7 +21,7 @@ use nbd_backup::{BackupReport, PruneOptions, Repository};
 use nbd_model::is_snapshot_name;
 
 pub(crate) use self::incremental::cluster_id;
-pub use self::job::{Attempt, JobBackups, JobRules};
+pub use self::job::{Attempt, JobBackups, JobRules, Recorded};
 use super::failure::Failure;
 use super::failure::FailureKind::{Conflict, Invalid, NotFound, Unavailable};
 use super::managed::ManagedCluster;

@@ -58,6 +58,9 @@ pub enum Attempt {
     Outage(Failure),
 }
 
+/// The volumes that have left a job, and the result of recording and expiring the deleted ones.
+pub type Recorded = (Option<Vec<Volume>>, Result<(), Failure>);
+
 /// The backups of one run. Give each call its own cluster, to follow and cancel it separately.
 #[derive(Debug)]
 pub struct JobBackups<'a> {
@@ -145,7 +148,7 @@ impl<'a> JobBackups<'a> {
         &'b self,
         is_uncovered: &'b (dyn Fn(&Volume) -> bool + Sync),
         cluster: &'b ManagedCluster,
-    ) -> Call<'b, (Option<Vec<Volume>>, Result<(), Failure>)> {
+    ) -> Call<'b, Recorded> {
         cluster.progress.call(async move {
             let labels = Vec::from_iter(self.labels.clone());
             let selection = Selection { names: Vec::new(), labels };

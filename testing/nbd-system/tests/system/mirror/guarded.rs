@@ -109,7 +109,7 @@ fn a_purge_spares_the_round_that_a_promotion_needs() {
     for is_repaired in [true, false] {
         let round = b.snapshots().pop().unwrap();
         b.run(&format!("snapshot rm {} --force", round["export"].as_str().unwrap()), 0, "");
-        nbd_testkit::wait_until("the warning", || b.warnings() == ["standby_incomplete"]);
+        wait_until("the warning", || b.warnings() == ["standby_incomplete"]);
         assert!(ages().as_array().is_none_or(Vec::is_empty), "{}", ages());
         assert!(exits(&mut b.promotion(), 3).1.contains("--as-is"));
         if is_repaired {
