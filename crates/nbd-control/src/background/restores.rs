@@ -36,7 +36,7 @@ pub(crate) async fn cancel(api: &Scope, id: &str) -> Result<(), ErrorResponse> {
         let found = record.all.iter().find(|it| it.id == id && it.is_visible_to(&api.caller));
         let unknown = || ErrorResponse::not_found(format!("there is no operation {id:?}"));
         let restore = found.cloned().ok_or_else(unknown)?;
-        if restore.end.is_some_and(|end| end.outcome != Outcome::Cancelled) {
+        if restore.end.as_ref().is_some_and(|end| end.outcome != Outcome::Cancelled) {
             return Err(ErrorResponse::conflict("the restore has ended already"));
         }
         Ok(record.end(id, Outcome::Cancelled, Timestamp::now()).then_some(restore))
