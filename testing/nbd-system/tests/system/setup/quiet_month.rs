@@ -168,7 +168,10 @@ mod long {
         a.line("job run nightly --wait");
 
         // The problems of `retired` stay open to the end.
-        for (copy, second) in [("mirror", "orders"), ("backup", "mail")] {
+        for (copy, second, words, flag) in [
+            ("mirror", "orders", "remove the label ", "--unlabel"),
+            ("backup", "mail", "set the label ", "--label"),
+        ] {
             let (kind, label) = (format!("{copy}_overdue"), format!("cinderblock/last-{copy}"));
             let create = |name: &str| {
                 a.line(&format!(
@@ -177,8 +180,14 @@ mod long {
                 person.is_told(&kind, name)
             };
             create(&format!("retired-{copy}"));
-            person.follows(&create(second), second);
-            person.hears(&kind, "ended");
+            let advice = create(second);
+            let (_, advised) = advice.split_once(words).unwrap();
+            a.line(&format!("volume set {second} {flag} {advised}"));
+            let health = || a.json(&["health"])["warnings"].to_string();
+            wait_until("the end of the warning", || !health().contains(second));
+            // The problem of `retired` continues, so there is no news.
+            thread::sleep(SHORT_ALARM_TIME);
+            assert!(webhook.inbox.all().is_empty(), "{:#?}", webhook.inbox.all());
         }
 
         let [place, away] = ["repo", "away"].map(|name| root.path().join(name));
