@@ -1,6 +1,5 @@
 //! Turns the reasons and warnings of health into problems.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use nbd_api::text::clipped;
@@ -10,6 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const TEXT_BYTES_MAX: usize = 400;
 const MACHINE_BYTES_MAX: usize = 100;
+const NAMES_MAX: usize = 10;
 
 /// What identifies a problem. Its text does not, because that contains ages and amounts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -49,9 +49,9 @@ pub struct Problem {
     pub advice: String,
     /// The number of volumes or warnings with this ID, or of shards that are down.
     pub count: usize,
-    /// Stands for the names of the volumes, if health has named all of them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) digest: Option<u32>,
+    /// Short hashes of the volumes, in order, if health has named all of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) names: Vec<u16>,
     /// The machine that reaches no majority. It cannot know whether the shards work for others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) seen_by: Option<String>,
@@ -59,17 +59,16 @@ pub struct Problem {
 
 impl Problem {
     pub(crate) fn has_extent_of(&self, other: &Self) -> bool {
-        (self.count, self.digest) == (other.count, other.digest)
+        self.count == other.count && self.names == other.names
     }
 
     /// Whether somebody who knows `earlier` needs a message. A shrinking warning deserves none.
     #[must_use]
     pub fn is_news_after(&self, earlier: &Self) -> bool {
-        match self.count.cmp(&earlier.count) {
-            Ordering::Greater => true,
-            Ordering::Less => self.id.is_status(),
-            Ordering::Equal => self.digest.zip(earlier.digest).is_some_and(|(a, b)| a != b),
-        }
+        let is_new = |name| !earlier.names.is_empty() && !earlier.names.contains(name);
+        self.count > earlier.count
+            || (self.count < earlier.count && self.id.is_status())
+            || self.names.iter().any(is_new)
     }
 }
 
@@ -83,7 +82,9 @@ pub(crate) fn problems(health: &ClusterHealth, machine: &str) -> BTreeMap<Proble
     // Only a leader reports the spare voters.
     let lacks_leader =
         |it: &ShardHealth| it.status == HealthStatus::Down && it.spare_voters.is_none();
-    let is_alone = health.shards.iter().any(|it| it.shard == 0 && lacks_leader(it));
+    // A machine is not cut off if only its own node is silent.
+    let may_be_cut_off = |it: &ShardHealth| lacks_leader(it) && it.down_nodes != [machine];
+    let is_alone = health.shards.iter().any(|it| it.shard == 0 && may_be_cut_off(it));
     let problem = |(id, warnings): (ProblemId, Vec<HealthWarning>)| {
         let problem = combine(id.clone(), &warnings);
         (id, if is_alone { as_seen_alone(problem, health, machine) } else { problem })
@@ -98,12 +99,15 @@ fn combine(id: ProblemId, warnings: &[HealthWarning]) -> Problem {
     // Shards are repaired one after another, and that deserves no message for each.
     let count = if id.is(WarningKind::ShardDegraded) { 1 } else { count };
     let count = usize::try_from(count).unwrap_or(usize::MAX);
-    let mut names = Vec::from_iter(warnings.iter().flat_map(|it| it.volumes.clone()));
+    let volumes = warnings.iter().flat_map(|it| &it.volumes);
+    let hashes = volumes.filter_map(|it| u16::try_from(xxh3_64(it.as_bytes()) >> 48).ok());
+    let mut names = Vec::from_iter(hashes.take(NAMES_MAX));
     names.sort_unstable();
-    let digest = u32::try_from(xxh3_64(names.join("\n").as_bytes()) >> 32).ok();
-    let digest = digest.filter(|_| names.len() == count);
+    if names.len() != count {
+        names.clear();
+    }
     let (message, advice) = (line(&messages.join("; ")), line(advice));
-    Problem { id, message, advice, count, digest, seen_by: None }
+    Problem { id, message, advice, count, names, seen_by: None }
 }
 
 /// A machine that is cut off sees the same as one whose cluster is down. So it may claim no outage,

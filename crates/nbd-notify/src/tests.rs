@@ -122,6 +122,14 @@ fn a_further_or_another_volume_is_news_and_one_less_is_not() {
     sender.sends(60, &overdue(&["a"]), &[]);
     sender.sends(60, &overdue(&["b", "a"]), &[Problem]);
     sender.sends(60, &overdue(&["c", "a"]), &[Problem]);
+    sender.sends(60, &overdue(&["d"]), &[Problem]);
+}
+
+#[test]
+fn a_machine_whose_own_node_is_the_cluster_reports_it_as_down() {
+    let mut sender = Sender::new();
+    sender.sends(60, &health("down", &["m3"], &[]), &[Problem]);
+    assert_eq!(sender.last.title("prod"), "Cinderblock cluster prod: down");
 }
 
 #[test]
@@ -223,7 +231,8 @@ fn any_text_stays_text_and_fits() {
         let name = Some(format!("{number:063}"));
         (warning.node, warning.peer) = (name.clone(), name);
         (warning.message, warning.advice) = (text.clone(), text.clone());
-        warning.volumes = vec!["db".to_owned()];
+        warning.volumes = (0..10).map(|it| format!("db{it}")).collect();
+        warning.volume_count = Some(10);
     }
     sender.sends(60, &health, &[Problem]);
     let body = |format| content(format, "prod", "m3", &sender.last).body;
