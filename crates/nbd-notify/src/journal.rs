@@ -180,7 +180,7 @@ impl Journal {
     /// Whether the time that the receiver's server has asked to wait is over.
     #[must_use]
     pub fn may_send(&self, name: &str, now: Timestamp) -> bool {
-        self.receivers.get(name).is_none_or(|told| told.retry_after <= Some(now))
+        self.receivers.get(name).is_none_or(|told| !told.must_wait(now))
     }
 
     /// Whether nobody is known to have got the last message to the receiver.

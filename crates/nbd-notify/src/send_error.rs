@@ -20,6 +20,8 @@ pub(crate) enum Reach {
     Nobody {
         retry_after: Option<Timestamp>,
     },
+    /// The server wants all recipients of a mail to be tried again.
+    NobodyYet,
     /// The whole message has gone out, and no answer has come.
     Unknown,
     /// Some recipients of a mail have it.
@@ -39,7 +41,7 @@ impl SendError {
     /// Whether the message counts as sent. A prompt retry would flood those who have it.
     #[must_use]
     pub const fn may_have_arrived(&self) -> bool {
-        !matches!(self.reach, Reach::Nobody { .. })
+        !matches!(self.reach, Reach::Nobody { .. } | Reach::NobodyYet)
     }
 
     /// Whether a retry follows, for everybody or for some recipients.
@@ -51,7 +53,7 @@ impl SendError {
     pub(crate) fn deferred(&self) -> Recipients {
         match self.reach {
             Reach::Part { deferred, .. } => deferred,
-            Reach::Nobody { .. } | Reach::Unknown => Recipients::default(),
+            Reach::Nobody { .. } | Reach::NobodyYet | Reach::Unknown => Recipients::default(),
         }
     }
 }

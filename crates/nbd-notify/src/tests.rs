@@ -133,12 +133,13 @@ fn a_machine_whose_own_node_is_the_cluster_reports_it_as_down() {
 }
 
 #[test]
-fn an_unconfirmed_message_is_repeated_each_hour() {
+fn an_unconfirmed_message_is_repeated_soon_and_then_each_hour() {
     let mut sender = Sender { error: Some(refusal().reaching(Reach::Unknown)), ..Sender::new() };
     sender.sends(60, &warns(&["slow"]), &[Problem]);
     assert!(sender.journal.is_failing("ops"));
     let mut health = warns(&["slow", "receiver_failing"]);
     health.warnings[1].peer = Some("ops".to_owned());
+    sender.sends(120, &health, &[Reminder]);
     sender.sends(3500, &health, &[]);
     sender.sends(3600, &health, &[Reminder]);
     sender.error = None;
@@ -155,6 +156,26 @@ fn a_deferred_recipient_is_retried_alone_and_is_an_error_after_half_an_hour() {
     sender.run(60, &warns(&["slow"]));
     assert!(has_error(&sender) && !sender.journal.is_failing("ops"));
     sender.sends(60, &warns(&["slow"]), &[]);
+}
+
+#[test]
+fn a_mail_that_is_deferred_for_all_is_a_failure_only_after_half_an_hour() {
+    let mut sender = Sender { error: Some(refusal().reaching(Reach::NobodyYet)), ..Sender::new() };
+    sender.run(1800, &warns(&["slow"]));
+    assert!(!sender.journal.is_failing("ops"));
+    sender.run(60, &warns(&["slow"]));
+    assert!(sender.journal.is_failing("ops"));
+    sender.error = None;
+    sender.sends(60, &warns(&["slow"]), &[Problem]);
+}
+
+#[test]
+fn a_pause_from_a_clock_that_was_ahead_does_not_count() {
+    let mut sender = Sender::new();
+    let retry_after = Some(sender.now.1 + Duration::from_hours(48));
+    let error = refusal().reaching(Reach::Nobody { retry_after });
+    sender.journal.note("ops", &Message::test(), Some(&error), sender.now.1);
+    sender.sends(60, &warns(&["slow"]), &[Problem]);
 }
 
 #[test]

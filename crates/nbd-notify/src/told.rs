@@ -10,8 +10,13 @@ use crate::send_error::{CAUSE_BYTES_MAX, Reach, Recipients, SendError};
 
 const REMINDER_INTERVAL: SignedDuration = SignedDuration::from_hours(24);
 
-/// The receiver probably has an unconfirmed message, so repeats must be rare.
+/// A connection can break before the server has the message, so one repeat comes soon. If that is
+/// not confirmed either, the server probably has both, and further repeats must be rare.
+const FIRST_REPEAT: SignedDuration = SignedDuration::from_mins(2);
 const UNCONFIRMED_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
+
+/// The longest `Retry-After`, and some difference between clocks.
+const PAUSE_MAX: SignedDuration = SignedDuration::from_mins(70);
 
 /// Greylisting ends within minutes. A recipient that is deferred for longer has a problem.
 const DEFERRAL_MAX: SignedDuration = SignedDuration::from_mins(30);
@@ -30,6 +35,9 @@ pub(crate) struct Told {
     pub(crate) retry_after: Option<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) deferred: Option<Deferred>,
+    /// Since when the server has deferred all recipients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) held: Option<Timestamp>,
 }
 
 /// Why a message that counts as sent has an error.
@@ -61,14 +69,28 @@ impl Told {
         has_error && self.flaw != Some(Flaw::Partial)
     }
 
+    /// A longer pause than a server may ask for comes from a clock that was ahead.
+    pub(crate) fn must_wait(&self, now: Timestamp) -> bool {
+        self.retry_after.is_some_and(|end| now < end && end.duration_since(now) <= PAUSE_MAX)
+    }
+
     pub(crate) fn needs_reminder(&self, now: Timestamp) -> bool {
-        let interval = if self.is_unconfirmed() { UNCONFIRMED_INTERVAL } else { REMINDER_INTERVAL };
+        // The delivery keeps the time of the first failure.
+        let interval = match self.is_unconfirmed() {
+            true if self.time == self.delivery.as_ref().map(|it| it.time) => FIRST_REPEAT,
+            true => UNCONFIRMED_INTERVAL,
+            false => REMINDER_INTERVAL,
+        };
         let last = self.time.or_else(|| Some(self.delivery.as_ref()?.time));
         last.is_some_and(|last| now.duration_since(last) >= interval)
     }
 
     pub(crate) fn note(&mut self, message: &Message, error: Option<&SendError>, time: Timestamp) {
         let reach = error.map(|it| it.reach);
+        self.held = (reach == Some(Reach::NobodyYet)).then(|| self.held.unwrap_or(time));
+        if self.held.is_some_and(|since| time.duration_since(since).abs() < DEFERRAL_MAX) {
+            return;
+        }
         self.retry_after = match reach {
             Some(Reach::Nobody { retry_after }) => retry_after,
             _ => None,
@@ -97,15 +119,21 @@ impl Told {
 
     /// A repeated failure or heartbeat changes nothing, which saves writes.
     fn note_delivery(&mut self, kind: Kind, error: Option<&SendError>, time: Timestamp) {
+        let was_unconfirmed = self.is_unconfirmed();
         self.flaw = error.and_then(|error| match error.reach {
             Reach::Part { .. } => Some(Flaw::Partial),
             Reach::Unknown => Some(Flaw::Unconfirmed),
             // An unconfirmed message must still be repeated.
-            Reach::Nobody { .. } => self.flaw.filter(|flaw| *flaw == Flaw::Unconfirmed),
+            Reach::Nobody { .. } | Reach::NobodyYet => {
+                self.flaw.filter(|flaw| *flaw == Flaw::Unconfirmed)
+            }
         });
         let is_accepted = error.is_none();
         let is_alike = self.delivery.as_ref().is_some_and(|it| it.error.is_none() == is_accepted);
-        if !is_alike || (is_accepted && kind != Kind::Heartbeat) {
+        if !is_alike
+            || (!was_unconfirmed && self.is_unconfirmed())
+            || (is_accepted && kind != Kind::Heartbeat)
+        {
             let error = error.map(|error| clipped(&error.cause, CAUSE_BYTES_MAX));
             self.delivery = Some(Delivery { time, error });
         }

@@ -79,7 +79,11 @@ impl Mail {
         let Some(worst) = refusals.iter().max_by_key(|it| it.is_permanent()) else { return Ok(()) };
         let error = explain(worst);
         let Some(code) = worst.status().filter(|_| is_accepted || only_to.is_some()) else {
-            return Err(error);
+            return Err(if worst.is_permanent() {
+                error
+            } else {
+                error.reaching(Reach::NobodyYet)
+            });
         };
         let cause = format!("the server refuses some of the recipients with code {code}");
         let reach = Reach::Part { deferred, is_final: worst.is_permanent() };
