@@ -111,7 +111,9 @@ impl Shared {
             None => any_node_dns_name(self.cluster.as_str()),
         };
         tcp.set_nodelay(true).map_err(|_| Refusal::from(Reason::Closed))?;
-        let mut stream = self.tls.connect(tcp, &name, protocol).await?;
+        // Anybody can send an alert before the handshake has verified the server.
+        let unverified = |it: Refusal| PlainReason { is_revoked: false, ..it.into() };
+        let mut stream = self.tls.connect(tcp, &name, protocol).await.map_err(unverified)?;
         // Another CA than `nbdctl ca` might put the name of a node into any certificate.
         if stream.peer().is_none_or(|peer| peer.role != Role::Node) {
             return Err(Refusal::from(Reason::NoRights).into());
