@@ -50,7 +50,7 @@ mod tests;
 mod usage;
 
 pub use app::disk_encryption::UnencryptedDisk;
-pub use app::missing_disk::MissingDisk;
+pub use app::missing_disk::{LEFT_FILE, MissingDisk};
 pub use app::{Replica, StartError};
 pub use config::{Args, Config, InvalidConfig, SnapshotsWhenFull, Tuning};
 pub use map::joining::JoinSettings;

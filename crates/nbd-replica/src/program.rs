@@ -12,6 +12,7 @@ use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{ClusterConfig, Failure, HostPort, Reloader, program, shutdown};
 
 use crate::app::last_resort;
+use crate::app::missing_disk::refuse_old_copy;
 use crate::map::machine;
 use crate::{
     Args, Config, InvalidConfig, JoinSettings, MissingDisk, Replica, StartError, UnencryptedDisk,
@@ -43,6 +44,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
     {
         return program::run(args.log_format, |_| missing.wait());
     }
+    refuse_old_copy(&args.data_dir)?;
     let requires_encrypted_disk = args.require_encrypted_disk;
     if requires_encrypted_disk && let Some(disk) = UnencryptedDisk::detect(&args.data_dir) {
         // The disk may be unlocked later in the boot.

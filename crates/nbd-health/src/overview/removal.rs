@@ -18,7 +18,8 @@ impl Overview {
             (
                 format!("this machine was removed from cluster {cluster}"),
                 "run `nbdctl leave` here. To bring the machine back, join with the token of \
-                 `nbdctl invite machine NAME --replace`",
+                 `nbdctl invite machine NAME --replace`. If `nbdctl node list` lacks it, first \
+                 run `nbdctl leave --delete-data --force`",
             )
         } else {
             (

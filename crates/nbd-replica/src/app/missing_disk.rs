@@ -16,6 +16,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A sandbox can hide a new mount until the next start, so one process waits only this long.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
+/// Marks a directory that the node has left. It counts even while the newer one is not mounted.
+pub const LEFT_FILE: &str = "moved-away";
+
 /// A data directory that should have the data of a node, but is empty or missing.
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -55,6 +58,16 @@ impl MissingDisk {
             }
         }
     }
+}
+
+/// An old copy lacks writes and votes. The disk with the newer one may yet be mounted over it.
+pub(crate) fn refuse_old_copy(path: &Path) -> Result<(), Failure> {
+    let mark = path.join(LEFT_FILE);
+    if !mark.is_file() {
+        return Ok(());
+    }
+    let (path, mark) = (path.display(), mark.display());
+    Err(Failure::restart(anyhow!("{path} is an old copy: mount the disk that {mark} names")))
 }
 
 /// Damaged and unrelated files count as data, because the store explains them.

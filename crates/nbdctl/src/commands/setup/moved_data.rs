@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use nbd_replica::LEFT_FILE;
 use nbd_store::identity::HARMLESS_FILES;
 
 use super::layout::Layout;
@@ -14,9 +15,6 @@ use super::progress::Progress;
 use super::{files, systemd};
 use crate::commands::up::print_err;
 use crate::failure::{CONFLICT, Failure};
-
-/// Marks a directory that the node has left. It counts even while the newer one is not mounted.
-const LEFT_FILE: &str = "moved-away";
 
 /// It can hold terabytes, and each change of it also changes the log or the metadata.
 const DATA_FILE: &str = "data";

@@ -65,6 +65,7 @@ pub(super) fn start_again(
     let present = progress.machine.as_ref().filter(|_| changes == Changes::AddressAndData);
     let machine = &present.map_or_else(|| machine.clone(), |present| present.moved_like(machine));
     let is_changed = change::apply(layout, machine, peers, &mut progress)?;
+    super::moved_data::check_not_left(machine)?;
     if machine.nat_address.is_none() && address::is_lost(&machine.host) {
         print_err(&format!(
             "warning: this machine lacks its address {}, and waits for it. If it has a new one, \
@@ -76,7 +77,9 @@ pub(super) fn start_again(
     if let Err(error) = Authority::open(&layout.tls()).and_then(|ca| ca.renew_invalid()) {
         print_err(&format!("warning: cannot check the certificates of this machine: {error}"));
     }
-    let majority = if is_changed { Majority::MayBeMissing } else { Majority::Expected };
+    // The services of a removed machine never become ready.
+    let may_be_alone = is_changed || super::standing::is_revoked(layout, &machine.name, &[]);
+    let majority = if may_be_alone { Majority::MayBeMissing } else { Majority::Expected };
     start(layout, machine, &progress, majority)
 }
 

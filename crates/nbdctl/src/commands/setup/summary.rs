@@ -100,7 +100,8 @@ pub(super) fn without_majority(layout: &Layout, machine: &Machine, progress: &Pr
 fn after_removal(machine: &Machine, progress: &Progress) -> String {
     format!(
         "This machine was removed from cluster {}.\nNext: nbdctl leave\nTo bring it back, join \
-         with the token of `nbdctl invite machine {} --replace`.\n",
+         with the token of `nbdctl invite machine {} --replace`.\nIf `nbdctl node list` lacks \
+         it, first run `nbdctl leave --delete-data --force`.\n",
         progress.cluster, machine.name
     )
 }

@@ -81,6 +81,13 @@ fn a_machine_takes_only_the_newest_copy_of_its_data() {
     refuses(&mut a.command(&["init", "prod", &to_old]), 3, "is an old copy");
     let reinstalled = Machine::new(&root.path().join("reinstalled"), "a");
     refuses(&mut reinstalled.command(&["init", "prod", "--new-ca", &to_old]), 3, "is an old copy");
+    // The new disk was meant to be mounted over the old copy.
+    fs::rename(&old, &new).unwrap();
+    refuses(&mut a.command(&["join"]), 3, "is an old copy");
+    let node = ["service", "nbd-replica", "--node=a", &to_new];
+    let node = Command::new(a.command(&[]).get_program()).args(node).output().unwrap();
+    assert!(String::from_utf8_lossy(&node.stderr).contains("is an old copy"), "{node:?}");
+    fs::rename(&new, &old).unwrap();
     fs::remove_file(old.join("moved-away")).unwrap();
     refuses(&mut a.command(&["init", "prod", &to_old]), 3, "may be an old copy");
     fs::rename(&empty, &new).unwrap();
