@@ -98,7 +98,8 @@ impl Census<'_> {
                 let has_lapsed = if has_made {
                     volume.may_have_made(last) && is_seen(last)
                 } else {
-                    is_seen(last) || self.repository.list(*id).await?.backups.iter().any(is_seen)
+                    // The volume that had the name may go on under another one.
+                    rules.sees(last) || self.repository.list(*id).await?.backups.iter().any(is_seen)
                 };
                 if has_lapsed {
                     lapsed.insert(volume.name.clone());

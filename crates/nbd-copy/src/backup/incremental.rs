@@ -514,8 +514,8 @@ impl Run<'_> {
         if !backup.chosen || live.last_backup < Some(time) {
             update.labels.insert(LAST_BACKUP_LABEL.to_owned(), Some(format!("{time:.0}")));
         }
-        if volume.labels.contains_key(NO_BACKUP_LABEL) {
-            // The volume has backups again, so their next end must be noticed.
+        if self.shared.job.is_some() && volume.labels.contains_key(NO_BACKUP_LABEL) {
+            // The volume has a job again, so its next departure must be noticed.
             update.labels.insert(NO_BACKUP_LABEL.to_owned(), None);
         }
         let age_label = CopyKind::Backup.max_age_label();

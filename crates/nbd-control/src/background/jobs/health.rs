@@ -1,8 +1,8 @@
 //! The warnings about jobs. They come from the record and the time, so they need no runner.
 
 use jiff::{SignedDuration, Timestamp};
+use nbd_api::command::Command;
 use nbd_api::copies::NO_BACKUP_LABEL;
-use nbd_api::text::shell_word;
 use nbd_api::{HealthWarning, WarningKind, human};
 use nbd_rpc::v1;
 
@@ -81,21 +81,24 @@ fn damaged(job: &StoredJob, now: Timestamp) -> Option<HealthWarning> {
 
 fn left(job: &StoredJob) -> Option<HealthWarning> {
     let (name, Left { count, names }) = (job.name(), &job.left);
-    let (first, all) = match names.first() {
-        Some(first) => (first.as_str(), format!("volume {}", human::listed(names, *count))),
-        None if *count > 0 => ("VOLUME", human::counted(*count, "volume")),
-        None => return None,
+    let labels = Vec::from_iter(job.settings.labels.iter().map(|(key, it)| format!("{key}={it}")));
+    let label = |labels: &[String]| {
+        let mut words = vec![job.left.whole_name().unwrap_or("VOLUME")];
+        words.extend(labels.iter().map(String::as_str));
+        Command::new("volume label", &words).line(None)
+    };
+    let (all, advice) = if names.is_empty() {
+        (human::counted(*count, "volume"), format!("`nbdctl job run {name} --wait` names them"))
+    } else {
+        let shown = Vec::from_iter(names.iter().map(|it| human::name(it)));
+        let (cover, waive) = (label(&labels), label(&[format!("{NO_BACKUP_LABEL}=true")]));
+        let advice = format!("run `{cover}`. If it needs no backups, run `{waive}`");
+        (format!("volume {}", human::listed(&shown, *count)), advice)
     };
     let message = format!("no job covers {all}, whose name job {name} has backed up");
-    let labels = job.settings.labels.iter().map(|(name, it)| shell_word(&format!("{name}={it}")));
-    let (labels, label) =
-        (Vec::from_iter(labels).join(" "), format!("nbdctl volume label {first}"));
-    let advice = format!(
-        "run `{label} {labels}`. If it needs no backups, run `{label} {NO_BACKUP_LABEL}=true`"
-    );
     let warning = HealthWarning::new(WarningKind::VolumeLeftJob, message, advice);
     // A job without labels covers all volumes. Its record is only behind.
-    (!labels.is_empty()).then(|| warning.of_volumes(names.clone(), *count))
+    (*count > 0 && !labels.is_empty()).then(|| warning.of_volumes(names.clone(), *count))
 }
 
 pub(super) fn damage(job: &StoredJob, volume: &str) -> String {

@@ -4,11 +4,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use nbd_api::copies::is_backup_waived;
+use nbd_api::text::clipped;
 use nbd_api::{Labels, Volume};
 use serde::{Deserialize, Serialize};
 
 use super::record::Jobs;
-use super::volumes::{needs_backup, short_name, visit};
+use super::volumes::{NAME_BYTES_MAX, needs_backup, visit};
 use crate::service::state::Api;
 
 const LISTED_MAX: usize = 3;
@@ -27,25 +28,33 @@ impl Left {
         // A volume can get its labels at the end of its restore.
         volumes.retain(|volume| volume.fill.is_none());
         volumes.sort_by_key(|volume| Reverse(volume.modified));
-        let names = volumes.iter().take(LISTED_MAX).map(short_name).collect();
+        let names = volumes.iter().take(LISTED_MAX).map(listed_name).collect();
         Self { count: volumes.len() as u64, names }
     }
 
     /// Drops the listed volumes that are no longer uncovered. `None` while a shard is silent.
     pub(super) async fn checked(&self, api: &Api) -> Option<Self> {
-        let (jobs, mut uncovered) = (api.stored::<Jobs>(), BTreeSet::new());
+        let (jobs, mut uncovered, mut total) = (api.stored::<Jobs>(), BTreeSet::new(), 0);
         let add = |volume: Volume| {
-            uncovered.extend(is_uncovered(&jobs, &volume).then(|| short_name(&volume)));
+            if is_uncovered(&jobs, &volume) {
+                uncovered.insert(listed_name(&volume));
+                total += 1;
+            }
         };
         visit(api, &Labels::new(), add).await.ok().filter(Vec::is_empty)?;
         let names = Vec::from_iter(self.names.iter().filter(|it| uncovered.contains(*it)).cloned());
         let count = self.count.saturating_sub((self.names.len() - names.len()) as u64);
-        Some(Self { count, names })
+        Some(Self { count: count.min(total), names })
     }
 
-    pub(super) const fn has_unlisted(&self) -> bool {
-        self.count > self.names.len() as u64
+    /// A listed name that is short enough to be complete.
+    pub(super) fn whole_name(&self) -> Option<&str> {
+        self.names.iter().map(String::as_str).find(|name| !name.ends_with("..."))
     }
+}
+
+fn listed_name(volume: &Volume) -> String {
+    clipped(&volume.name, NAME_BYTES_MAX)
 }
 
 /// Whether `volume` may need backups, and no job makes them.

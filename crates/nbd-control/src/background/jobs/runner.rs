@@ -166,19 +166,12 @@ impl Runner {
 
     /// Ends the warning about a volume that has left the job, without a wait for the next run.
     async fn check_left(&mut self, job: &StoredJob) -> Result<(), ErrorResponse> {
-        if job.left.names.is_empty() || Instant::now() < self.left_at {
+        if job.left.count == 0 || Instant::now() < self.left_at {
             return Ok(());
         }
         self.left_at = Instant::now() + LEFT_INTERVAL;
         if let Some(left) = job.left.checked(&self.api).await.filter(|it| *it != job.left) {
-            let change = |job: &mut StoredJob| {
-                job.left = left.clone();
-                // Only a run finds the volumes that the record does not name.
-                if left.has_unlisted() {
-                    job.request();
-                }
-            };
-            self.change(job.run_id(), change).await?;
+            self.change(job.run_id(), |job: &mut StoredJob| job.left = left.clone()).await?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use crate::service::views::volume_view;
 use crate::service::volumes::labelled;
 
 const PAGE_VOLUMES: usize = 1000;
-const NAME_BYTES_MAX: usize = 80;
+pub(super) const NAME_BYTES_MAX: usize = 80;
 
 /// Stands for a volume, whatever its name is.
 pub(super) type Key = u64;

@@ -82,8 +82,31 @@ fn the_warning_ends_when_more_volumes_return_than_it_names() {
     shell.run("job run gold --wait");
     shell.wait("health", |it| named(it, "volume_left_job") == Some(json!([["v4", "v3", "v2"], 5])));
     shell.prints("health", 0, "nbdctl volume label v4 tier=gold");
+    // A further run would apply the job's rules, and so shorten the history of other volumes.
+    let backups = || shell.column("repo list repo web --key-file key", "id");
+    let before = backups();
+    shell.run("volume label v4 tier=gold");
+    shell.wait("health", |it| named(it, "volume_left_job") == Some(json!([["v3", "v2"], 4])));
     for_all("volume label v# tier=gold");
     wait_for_names(&shell, "volume_left_job", &[]);
+    assert_eq!(backups(), before);
+}
+
+#[test]
+fn a_clone_stays_named_while_the_volume_that_it_replaces_goes_on_under_another_name() {
+    let (_site, shell) = Site::start();
+    shell.add_repository("repo");
+    shell.run("volume create a$b --size 1MiB -l tier=gold");
+    shell.run("job add gold --repo offsite --every 7d -l tier=gold --keep last:1");
+    shell.run("job run gold --wait");
+    shell.run("volume clone a$b new");
+    shell.run("volume rename a$b old");
+    shell.run("volume rename new a$b");
+    for _ in 0..2 {
+        shell.run("job run gold --wait");
+    }
+    wait_for_names(&shell, "volume_left_job", &["a$b"]);
+    shell.prints("health", 0, "nbdctl volume label 'a$b' tier=gold");
 }
 
 #[test]
