@@ -39,7 +39,7 @@ pub(super) struct StoredJob {
     /// next run sets a new time, and the job's older backups stay like those of a removed job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) created: Option<Timestamp>,
-    /// When the job got these settings.
+    /// From when its periods count. New settings always change it.
     pub(super) added: Timestamp,
     /// The number of the run that has started last, and its time.
     pub(super) current: u64,
@@ -130,8 +130,12 @@ impl Jobs {
                                   some of them, and --replace all";
                     return Err(ErrorResponse::conflict(detail));
                 }
+                // An unchanged period keeps its rhythm. The time must still tell the runs apart.
+                let added = job.added.checked_add(SignedDuration::from_millis(1)).ok();
+                let keeps_period = before.every_seconds == settings.every_seconds;
+                let added = added.filter(|_| keeps_period).unwrap_or(now);
                 // The coverage stays, because new settings make no backup.
-                (job.settings, job.added, job.started) = (settings.clone(), now, now);
+                (job.settings, job.added, job.started) = (settings.clone(), added, now);
                 if job.is_overdue(now) || job.is_overdue(job.next_run(now)) {
                     job.request();
                 }

@@ -28,6 +28,10 @@ fn job_set_changes_only_the_given_settings() {
 
     shell.run("job set nightly --every 2d --unset label");
     shell.prints("job show nightly", 0, "daily:14");
+    let next = |line: &str| text(&shell.json(line)["next_run"]).parse::<jiff::Timestamp>().unwrap();
+    let before = next("job show nightly");
+    shell.run("job set nightly --keep last:3");
+    assert!(next("job set nightly --keep daily:14").duration_since(before).as_millis() <= 2);
     let was = "job add nightly --repo offsite --every 2d --keep daily:14\n";
     shell.prints("job add nightly --repo offsite --at 02:00 --replace", 0, was);
 }
