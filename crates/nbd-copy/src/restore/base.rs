@@ -27,9 +27,7 @@ pub(super) async fn leave(
     bookmark: &mut Bookmark<'_>,
 ) -> Result<(), Failure> {
     let cluster = writer.cluster;
-    // Without a job, no next backup may ever come and delete the snapshot.
-    let is_fit = |image: &&BackupImage| image.backup.by_job && !image.zeroes_damage();
-    let Some(image) = saved.original().filter(is_fit) else { return Ok(()) };
+    let Some(image) = saved.original().filter(|it| !it.zeroes_damage()) else { return Ok(()) };
     let here = match cluster_id(cluster).await {
         Ok(id) if id == image.backup.snapshot.cluster => return Ok(()),
         Ok(id) => id,
@@ -37,6 +35,10 @@ pub(super) async fn leave(
         Err(failure) if failure.kind() == NotAllowed => return Ok(()),
         Err(failure) => return do_without(saved, cluster, failure),
     };
+    // Without a job, no next backup may ever come and delete the snapshot.
+    if !has_job(image).await {
+        return Ok(());
+    }
     let (name, heir) = (unique_name(PREFIX), writer::new_id());
     let mark = match bookmark.hand_over(saved.size, &heir).await {
         Ok(mark) => mark,
@@ -57,6 +59,12 @@ pub(super) async fn leave(
     }
     let proven = prove(saved, image, (&here, &name), cluster).await;
     proven.or_else(|failure| do_without(saved, cluster, failure))
+}
+
+/// Whether a job has made this backup, or another one of its volume.
+async fn has_job(BackupImage { repository, backup, .. }: &BackupImage) -> bool {
+    let listing = repository.list(repository.directory_of(backup));
+    backup.by_job || listing.await.is_ok_and(|all| all.backups.iter().any(|it| it.by_job))
 }
 
 /// Labels the snapshot `name` in the cluster `here`, and deletes those of killed runs.

@@ -9,7 +9,8 @@ use nbd_copy::backup::{self, SavedVolume, Selection};
 use nbd_copy::{Outcome, RateLimit};
 use serde_json::{Value, json};
 
-use super::{job, operation};
+use super::job;
+use super::operation::{self, Shown};
 use crate::api::{ApiFlags, Settings, is_enrolled, requests};
 use crate::copying::named::{self, Answer};
 use crate::copying::{
@@ -92,7 +93,7 @@ pub(crate) struct Args {
 impl Args {
     /// The repository of the cluster that the target names, unless it is a directory in use.
     fn name_in_cluster(&self, api_flags: &ApiFlags) -> Result<Option<&str>, Failure> {
-        let name = self.repository.possible_name(&self.target);
+        let name = named::possible_name(&self.target);
         let has_images = self.target.is_dir() && !self.target.join("repository.json").exists();
         let Some(name) = name.filter(|_| !self.images && !has_images) else { return Ok(None) };
         // An outage must not turn the name into a directory of unencrypted images.
@@ -118,7 +119,8 @@ impl Args {
         };
         let mut context = CommandContext::new(api_flags)?;
         let started = context.client.send(&requests::start_backup(repository, &request))?;
-        operation::report_started(&mut context, &started, true)
+        let shown = if self.common.quiet { Shown::Result } else { Shown::Progress };
+        operation::watch(&mut context, &started.value()?.id, shown)
     }
 
     /// Whether the target gets images. A mistyped path of a repository looks like such a target.

@@ -68,7 +68,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Watch { id } => {
             let json = context.out.is_json();
-            watch(&mut context, &id, json)
+            watch(&mut context, &id, if json { Shown::JsonLines } else { Shown::Progress })
         }
         Command::Cancel { id } => cancel(context, &id),
     }
@@ -142,7 +142,7 @@ pub(crate) fn report_started(
     wait: bool,
 ) -> Result<(), Failure> {
     if wait {
-        return watch(context, &response.value()?.id, false);
+        return watch(context, &response.value()?.id, Shown::Progress);
     }
     context.out.print_response(response, |_, operation: &Operation| {
         let result = line(operation);
@@ -153,16 +153,26 @@ pub(crate) fn report_started(
     })
 }
 
-/// Shows the progress of an operation, then its result. With `json_lines`, prints each change as a
-/// line of JSON instead.
-fn watch(context: &mut CommandContext, id: &str, json_lines: bool) -> Result<(), Failure> {
+/// What a command shows of an operation that it watches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shown {
+    Result,
+    /// The progress, and then the result.
+    Progress,
+    /// Each change as a line of JSON.
+    JsonLines,
+}
+
+/// Waits for the end of an operation.
+pub(crate) fn watch(context: &mut CommandContext, id: &str, shown: Shown) -> Result<(), Failure> {
+    let json_lines = shown == Shown::JsonLines;
     let CommandContext { client, out } = context;
     let mut progress = (!json_lines).then(ProgressLine::new);
     let mut last = String::new();
     let operation = client.watch(id, &mut |event| {
         match (event, &mut progress) {
             (WatchEvent::Changed(operation, _), Some(progress))
-                if operation.state == OperationState::Running =>
+                if operation.state == OperationState::Running && shown == Shown::Progress =>
             {
                 progress.show(operation);
             }

@@ -19,6 +19,11 @@ pub(crate) fn as_name(path: &Path) -> Option<&str> {
         .then_some(name)
 }
 
+/// The name in the cluster that `path` may be. A repository in that directory comes first.
+pub(crate) fn possible_name(path: &Path) -> Option<&str> {
+    as_name(path).filter(|_| !path.join("repository.json").exists())
+}
+
 /// What the cluster says about a name.
 pub(crate) enum Answer {
     Known(RepositoryAccess),

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use jiff::tz::TimeZone;
+use nbd_api::repository::RepositoryAccess;
 use nbd_api::repository::StartBackup;
 use nbd_backup::store::{Location, StoreError, StoreErrorKind};
 use nbd_backup::{Error, PruneOptions, Repository};
@@ -13,6 +14,7 @@ use super::key_file;
 use super::named::{self, Answer};
 use crate::api::ApiFlags;
 use crate::failure::{Failure, NOT_ALLOWED, NOT_FOUND};
+use crate::output::print_warnings;
 use crate::shell;
 
 /// Flags of the commands that read one backup of a volume.
@@ -57,15 +59,20 @@ impl RepositoryFlags {
             || path.join("repository.json").exists())
     }
 
-    /// The name in the cluster that `path` may be. A repository that the flags open comes first.
-    pub(crate) fn possible_name<'a>(&self, path: &'a Path) -> Option<&'a str> {
-        let has_key = || self.key_path(&Location::Directory(path.to_owned())).is_some();
-        named::as_name(path).filter(|_| !(path.join("repository.json").exists() && has_key()))
+    /// Warns if a user who tests a copy of the key has named a wrong one.
+    fn compare_key(&self, name: &Path, access: &RepositoryAccess) {
+        let Some(path) = &self.key_file else { return };
+        if !key_file::read(path).is_ok_and(|key| key.to_file() == access.key.0) {
+            let (path, name) = (path.display(), name.display());
+            print_warnings(&[format!(
+                "{path} is not the key of {name}; using that of the cluster"
+            )]);
+        }
     }
 
     /// Asks the cluster about `path`, unless that is clearly a location.
     pub(crate) async fn ask(&self, path: &Path, api_flags: &ApiFlags) -> Result<Answer, Failure> {
-        match self.possible_name(path) {
+        match named::possible_name(path) {
             Some(name) => named::ask(name, api_flags).await,
             None => Ok(Answer::Unknown),
         }
@@ -87,7 +94,10 @@ impl RepositoryFlags {
         answer: Answer,
     ) -> Result<Repository, Failure> {
         let about_name = match answer {
-            Answer::Known(access) => return named::open(&access).await,
+            Answer::Known(access) => {
+                self.compare_key(path, &access);
+                return named::open(&access).await;
+            }
             Answer::Unknown => "`nbdctl repo list` shows the names of the cluster".to_owned(),
             Answer::Missing(failure) => {
                 format!("a name needs the cluster, but {}", failure.without_notes())

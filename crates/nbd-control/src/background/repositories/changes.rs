@@ -13,7 +13,7 @@ use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::creation::create_if_missing;
+use super::creation::{Creation, create_if_missing};
 use super::questions::{Question, Reply, ask, ask_here, too_slow};
 use super::reach::{CHECK_PATIENCE, Reach, other_checkers};
 use super::{Access, Entry, Repositories, Secrets, json_bytes, unknown};
@@ -67,16 +67,20 @@ pub(crate) async fn add(
     // A known name has backups somewhere, so a missing repository means a wrong location.
     let creation = match request.create && known.is_none() {
         true => create_if_missing(&api.background, &access, secrets).await,
-        false => Ok(false),
+        false => Creation::NotNeeded,
     };
     // Another control API may reach what this one cannot.
     let tried = timeout_at(deadline + POLL_INTERVAL, try_out(&api.background, &access, deadline));
-    let id = match (tried.await, &creation) {
-        (Ok(Ok(id)), _) => id,
-        (_, Err(cause)) => return Err(unusable(&access, cause)),
-        (Ok(Err(error)), _) => return Err(error),
-        (Err(_), _) => return Err(unusable(&access, &too_slow(TRIAL_TIME))),
-    };
+    let tried = tried.await.unwrap_or_else(|_| Err(unusable(&access, &too_slow(TRIAL_TIME))));
+    let id = tried.map_err(|error| match &creation {
+        Creation::NotNeeded => error,
+        Creation::Refused(cause) => unusable(&access, cause),
+        // After an invalid request, the caller would delete its new key.
+        Creation::Done | Creation::TimedOut => ErrorResponse::conflict(format!(
+            "the repository may exist now, but {}",
+            error.problem().detail
+        )),
+    })?;
     let new = Entry { id, revision: rand::random(), access };
     let store = |record: &mut Repositories| {
         match record.by_name.get(name) {
@@ -110,7 +114,7 @@ pub(crate) async fn add(
         sleep(POLL_INTERVAL).await;
     }
     let (reach, mut view) = (Reach::of(api, &entry), entry.view(api, name));
-    view.created = creation == Ok(true);
+    view.created = creation == Creation::Done;
     for peer in api.peers.names() {
         if reach.pending.contains(&peer) {
             view.warnings.push(format!("{peer} is still trying it: see `nbdctl repo list` later"));
@@ -206,9 +210,11 @@ fn is_same(api: &Api, old: &Entry, new: &Entry) -> bool {
 }
 
 fn require_unused(api: &Api, name: &str) -> Result<(), ErrorResponse> {
+    let backups = super::requested::using(api, name);
     let (users, advice) = match (jobs::using(api, name), restores::using(api, name)) {
         (jobs, _) if !jobs.is_empty() => (jobs, "remove each job with `nbdctl job rm`"),
         (_, restores) if !restores.is_empty() => (restores, "wait for each restore, or cancel it"),
+        _ if !backups.is_empty() => (backups, "wait for each backup, or cancel it"),
         _ => return Ok(()),
     };
     let users = users.join(", ");

@@ -11,7 +11,7 @@ use nbd_service::workers::run_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use super::questions::{Question, Reply, ask, too_slow};
+use super::questions::{Question, Reply, ask};
 use super::reach::{CHECK_PATIENCE, other_checkers};
 use super::{Access, Secrets};
 use crate::background::Background;
@@ -36,24 +36,37 @@ impl Question for HasRepository {
     }
 }
 
-/// Returns whether the location had no repository, and has one now.
+/// What has become of a request to create a repository.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Creation {
+    NotNeeded,
+    Done,
+    Refused(String),
+    /// The repository may exist now.
+    TimedOut,
+}
+
 pub(super) async fn create_if_missing(
     api: &Arc<Background>,
     access: &Access,
     secrets: Secrets,
-) -> Result<bool, String> {
+) -> Creation {
     // This machine may only lack the mount of a share that others have.
     if access.is_directory() {
         let question = HasRepository(access.location.clone().into());
         let deadline = Instant::now() + HasRepository::PATIENCE;
         let replies = ask(api, other_checkers(api), question, deadline).await;
         if replies.values().any(|reply| *reply != Ok(false)) {
-            return Ok(false);
+            return Creation::NotNeeded;
         }
     }
     let creation = api.copies.threads.run(create(access.location.clone(), secrets));
-    let created = timeout(CHECK_PATIENCE, creation).await.map_err(|_| too_slow(CHECK_PATIENCE))?;
-    created.map_err(|error| access.explain(&error))
+    match timeout(CHECK_PATIENCE, creation).await {
+        Ok(Ok(false)) => Creation::NotNeeded,
+        Ok(Ok(true)) => Creation::Done,
+        Ok(Err(error)) => Creation::Refused(access.explain(&error)),
+        Err(_) => Creation::TimedOut,
+    }
 }
 
 async fn create(location: String, Secrets { key, settings }: Secrets) -> Result<bool, Error> {

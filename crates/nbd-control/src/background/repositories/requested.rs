@@ -34,6 +34,13 @@ pub(super) struct Requested {
     end: Option<(OperationState, String)>,
 }
 
+/// The IDs of the open backups into a repository.
+pub(super) fn using(api: &Api, repository: &str) -> Vec<String> {
+    let record = api.stored::<Repositories>();
+    let open = record.requested.iter().filter(|it| it.end.is_none() && it.repository == repository);
+    open.map(|it| it.id.clone()).collect()
+}
+
 /// Records a backup. It has all data that was written before this call.
 pub(crate) async fn start(
     api: &Scope,

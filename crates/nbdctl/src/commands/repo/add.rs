@@ -33,8 +33,8 @@ const KEY_ADVICE: &str =
 The cluster gets the key, and the settings for S3 from your variables or profile. The control APIs
 try them first. A directory must have the same path on their machines.
 
-If the location has no repository, the cluster creates one. The bucket, or the parent of the
-directory, must exist. A missing key file gets a new key.
+A missing key file gets a new key, and the cluster creates a repository with it. The bucket, or the
+parent of the directory, must exist.
 
 Examples:
   nbdctl repo add offsite s3://bucket/prod --key-file prod.key
@@ -51,6 +51,10 @@ pub(super) struct Args {
     #[arg(long)]
     replace: bool,
 
+    /// Create a missing repository with the key that the key file has already.
+    #[arg(long, conflicts_with = "replace")]
+    create: bool,
+
     /// Do not ask before secrets travel without TLS.
     #[arg(long, short)]
     yes: bool,
@@ -65,10 +69,12 @@ pub(super) fn run(mut context: CommandContext, args: &Args) -> Result<(), Failur
         found => Some(found.map_err(|it| it.hint("for a new repository, name a new file"))?),
     };
     let request = request(&args.name, &args.repository)?;
-    let mut request = AddRepository { replace: args.replace, create: !args.replace, ..request };
+    // A user who has a key usually has its repository, so a missing one means a wrong location.
+    let new_key = flags.key_file.as_deref().filter(|path| !args.replace && !path.exists());
+    let create = args.create || new_key.is_some();
+    let mut request = AddRepository { replace: args.replace, create, ..request };
     confirm_plain(&context, args.yes)?;
     // The key comes first, so that a crash cannot leave a repository without one.
-    let new_key = flags.key_file.as_deref().filter(|path| request.create && !path.exists());
     if let Some(path) = new_key {
         refuse_remote(path)?;
         if let Location::Directory(dir) = &location {
@@ -104,9 +110,11 @@ pub(super) fn run(mut context: CommandContext, args: &Args) -> Result<(), Failur
 fn explain(failure: Failure, new_key: Option<&Path>) -> Failure {
     let Some(path) = new_key else { return failure };
     if ![USAGE, NOT_ALLOWED].contains(&failure.code()) || fs::remove_file(path).is_err() {
-        return failure.note(format!("keep the new key {} for the next attempt", path.display()));
+        let path = path.display();
+        return failure.note(format!("keep the new key {path}, and add --create next time"));
     }
-    failure.hint(format!("{} does not exist; an existing repository needs its key", path.display()))
+    let path = path.display();
+    failure.note(format!("{path} does not exist; if the repository does, name its key"))
 }
 
 pub(super) fn confirm_plain(context: &CommandContext, yes: bool) -> Result<(), Failure> {

@@ -172,11 +172,14 @@ fn restore(context: &CommandContext, settings: &SavedSettings) -> Result<(), Fai
     for new in settings.jobs.iter().filter(|new| jobs.iter().all(|it| it.settings.name != new.name))
     {
         let name = &new.repository;
-        let request = match repositories.iter().any(|it| it.name == *name) {
+        // Another repository under that name lacks the backups on which the job would build.
+        let is_saved = |id: &str| settings.repositories.iter().any(|it| it.id == id);
+        let request = match repositories.iter().any(|it| it.name == *name && is_saved(&it.id)) {
             true => Ok(requests::add_job(new, false).untyped()),
             false => {
                 Err(Failure::new(CONFLICT, format!("the cluster lacks the repository {name}"))
-                    .hint("add it with its own key and credentials, and repeat this command"))
+                    .hint("add it with its own key and credentials, and repeat this command")
+                    .hint("if it is lost, add the job with `nbdctl job add`"))
             }
         };
         steps.push((format!("job {}", new.name), request));

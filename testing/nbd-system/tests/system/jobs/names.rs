@@ -63,11 +63,17 @@ fn an_admin_needs_only_the_name_of_a_repository() {
     assert_same_file(&shell.path("saved"), &shell.path("lost"));
     shell.assert_content("copy", "image");
     shell.prints("repo key offsite image", 3, "exists");
+    shell.prints("repo check offsite --key-file image", 0, "is not the key of offsite");
     shell.prints("repo check typo", 2, "nbdctl repo list");
 
     // A path that works keeps its meaning.
     shell.run("repo init offsite --key-file other.key");
     assert!(shell.column("repo list offsite", "id").is_empty());
+    fs::remove_dir_all(shell.path("offsite")).unwrap();
+    shell.run("repo init foreign --key-file other.key");
+    shell.run("repo add far foreign --key-file other.key");
+    fs::rename(shell.path("repo"), shell.path("far")).unwrap();
+    shell.prints("repo prune far --keep last:1", 64, "needs its key");
 }
 
 #[test]
@@ -79,6 +85,8 @@ fn repo_add_creates_nothing_over_other_files() {
     shell.prints("repo add offsite new", 64, "--key-file");
     shell.run("repo add offsite repo --key-file key");
     shell.prints("repo add offsite typo --key-file key --replace", 64, "typo");
+    shell.prints("repo add second typo --key-file key", 64, "typo");
+    shell.prints("repo add second second --key-file key --create", 0, "is new");
     assert!(!shell.path("typo").exists() && !shell.path("new").exists());
 
     shell.run("volume create db --size 1MiB");
@@ -135,8 +143,9 @@ fn the_cluster_backs_up_a_volume_on_request() {
     shell.run("repo add offsite repo --key-file key");
     fs::remove_file(shell.path("key")).unwrap();
     shell.run("volume create web --size 1MiB");
+    shell.run("volume create db --size 1MiB");
     for image in ["monday", "tuesday"] {
-        shell.import(image, 1, "db --create --overwrite");
+        shell.import(image, 1, "db --overwrite");
         shell.prints("backup offsite db --keep last:1 --verify", 0, "backed up 1 volume");
     }
     assert_eq!(shell.column("repo list offsite", "volume"), ["db"]);

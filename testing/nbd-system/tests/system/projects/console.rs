@@ -119,7 +119,7 @@ mod long {
         wait_until("the backup", || site.page("root", &backup).contains(">Done<"));
         site.attach("web", "shop/db").unwrap().write(0, b"broken").unwrap();
         let form = link(&backups(), "/backups/overwrite?");
-        assert_eq!(site.submit("billing", &form, "").status, 404);
+        assert_eq!(site.submit("billing", &form, "").status, 403);
         let restore = site.accept("shop", &form, "");
         wait_until("the restore", || site.page("shop", &restore).contains(">Done<"));
         assert_eq!(site.attach("web", "shop/db").unwrap().read(0, 6).unwrap(), b"orders");

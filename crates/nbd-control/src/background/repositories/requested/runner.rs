@@ -101,7 +101,6 @@ async fn run_under_lease(api: &Arc<Background>, requested: Requested) {
     let work = api.copies.threads.run(Box::pin(work));
     let result =
         run_leased(&lease, is_wanted, report, || progress.cancel(), STOP_GRACE, work).await;
-    api.peers.withdraw(&id);
     // A successor or the shutdown may have caused a failure, which then must not end the backup.
     let (state, message, event) = match result {
         Leased::Ended(Ok(summary)) | Leased::Stopped(Some(Ok(summary))) => {
@@ -115,15 +114,17 @@ async fn run_under_lease(api: &Arc<Background>, requested: Requested) {
             let event = Event::of(EventKind::BackupFailed, &message).warning();
             (OperationState::Ended, message, event)
         }
-        Leased::Stopped(_) => return,
+        Leased::Stopped(_) => return api.peers.withdraw(&id),
     };
     // No other process knows the result, so this waits out an outage of shard 0.
     while is_wanted() {
-        match end(api, &id, state, &message).await {
-            Ok(true) => return api.record_as(String::new(), event),
-            _ => sleep(POLL_INTERVAL).await,
+        if matches!(end(api, &id, state, &message).await, Ok(true)) {
+            api.record_as(String::new(), event);
+            break;
         }
+        sleep(POLL_INTERVAL).await;
     }
+    api.peers.withdraw(&id);
 }
 
 /// Returns a summary. Waits for the volumes that another run has locked.
