@@ -84,7 +84,7 @@ fn a_failing_receiver_is_a_warning_that_shows_no_secret() {
     for status in [307, 500] {
         webhook.answer(Answer::Status(status));
         let test = operator.run("notify test ops", 1);
-        let reason = format!("it says: {ANSWER_BODY}  to POST /***");
+        let reason = format!("it says: {ANSWER_BODY} to POST /***");
         assert_shows(&test, &[&format!("the server answers {status}"), &reason]);
         assert!(!test.contains("hush-") && !test.contains("second line"), "{test}");
     }

@@ -1,12 +1,13 @@
 //! Which backups a restore chooses, and what it leaves beside their data.
 
 use std::fs;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use nbd_testkit::require_tools;
 use serde_json::{Value, json};
 
 use super::support::{Shell, Site, text};
+use crate::support::gate::Gate;
 
 const RESTORE: &str = "restore repo --key-file key";
 const BACKUP: &str = "backup repo --key-file key";
@@ -75,12 +76,11 @@ fn the_first_backup_in_a_new_cluster_builds_only_on_a_proven_base() {
 
 #[test]
 fn an_interrupted_restore_leaves_a_base_that_later_writes_do_not_spoil() {
-    let (_site, shell) = rebuild(shop());
-    let mut slow = shell.command(&format!("{RESTORE} db --limit-rate 256KiB"));
-    let mut child = slow.stderr(Stdio::null()).spawn().unwrap();
-    shell.wait("volume show db", |it| it["fill"].is_object());
-    child.kill().unwrap();
-    child.wait().unwrap();
+    let (site, shell) = rebuild(shop());
+    let gate = Gate::new(site.control.http_address());
+    let server = format!("http://127.0.0.1:{}", gate.port);
+    let mut first = shell.with("NBDCTL_SERVER", &server).command(&format!("{RESTORE} db"));
+    gate.pause_reply(&mut first, "/fill ").unwrap().kill();
     shell.run(&format!("{RESTORE} db"));
     change(&shell, "db");
     shell.prints(&format!("{BACKUP} db"), 0, "(incremental)");

@@ -59,17 +59,19 @@ mod long {
         });
     }
 
-    /// An import, a restore and two jobs on one volume, each for longer than the alarm time.
+    /// An import and two jobs on one volume, each for longer than the alarm time.
     fn work_slowly(machine: &Machine, image: &str) {
         machine.line(&format!("import {image} db --overwrite"));
         machine.line("job set nightly --limit-rate 64KiB");
         machine.line("job run nightly");
         machine.line("job run hourly");
-        thread::scope(|scope| {
-            scope.spawn(|| thread::sleep(ALARM_TIME));
-            scope.spawn(|| machine.line("restore offsite db --as late --limit-rate 64KiB"));
-            machine.line(&format!("import {image} slow --create --limit-rate 64KiB"));
-        });
+        machine.line("volume create slow --size 8MiB");
+        let mut import = machine.nbdctl(&["import", "-", "slow", "--overwrite"]);
+        let mut child = import.stdin(Stdio::piped()).spawn().unwrap();
+        child.stdin.as_mut().unwrap().write_all(&noise(1, 3 << 20)).unwrap();
+        thread::sleep(ALARM_TIME);
+        // Waiting closes the input.
+        assert!(child.wait().unwrap().success());
         wait_until("the end of the work", || machine.json(&["operation", "list"])[0].is_null());
         machine.line("job set nightly --limit-rate 1GiB");
     }
@@ -190,11 +192,11 @@ mod long {
             assert!(webhook.inbox.all().is_empty(), "{:#?}", webhook.inbox.all());
         }
 
-        let [place, away] = ["repo", "away"].map(|name| root.path().join(name));
-        fs::rename(&place, &away).unwrap();
+        let describe = |text: &str| a.run(&["volume", "set", "log", "--description", text]);
+        describe("Do not use: nbdctl restore is still writing image 1");
         assert!(!a.can(&["job", "run", "nightly", "--wait"]));
         let advice = person.is_told("job_failing", "nightly");
-        fs::rename(&away, &place).unwrap();
+        describe("logs");
         person.follows(&advice, "job run");
         person.hears("job_failing", "ended");
 
