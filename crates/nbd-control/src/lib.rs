@@ -27,5 +27,6 @@ mod tokens;
 pub use app::{ControlApi, StartError};
 pub use config::{Args, Config, HostName, InvalidConfig, InvalidHostName};
 pub use http::support_bundle::archive as support_bundle_archive;
+pub use service::removal::Removal;
 pub use service::sealing::SealingKeyError;
 pub use tokens::{Role, TokenFileError, create_token};

@@ -15,8 +15,9 @@ use tracing::warn;
 
 const FILE_NAME: &str = "revoked";
 
+/// What a control API has learned about the revocation of its certificate.
 #[derive(Debug)]
-pub(crate) struct Removal {
+pub struct Removal {
     tls: Option<Tls>,
     file: Option<PathBuf>,
     /// The serial number of the revoked certificate. A machine that joins again has another one.
@@ -25,13 +26,15 @@ pub(crate) struct Removal {
 
 impl Removal {
     /// **Blocks.**
-    pub(crate) fn load(tls: Option<Tls>, state_dir: Option<&Path>) -> Self {
+    #[must_use]
+    pub fn load(tls: Option<Tls>, state_dir: Option<&Path>) -> Self {
         let file = state_dir.map(|directory| directory.join(FILE_NAME));
         let revoked = file.as_ref().and_then(|file| fs::read_to_string(file).ok());
         Self { tls, file, revoked: Mutex::new(revoked) }
     }
 
-    pub(crate) fn is_known(&self) -> bool {
+    /// Whether the present certificate is revoked.
+    pub fn is_known(&self) -> bool {
         let own = || Some(self.tls.as_ref()?.certificate()?.identity.serial);
         self.revoked.lock().as_ref().is_some_and(|revoked| own().as_ref() == Some(revoked))
     }

@@ -66,6 +66,11 @@ pub(super) fn is_revoked(layout: &Layout, node: &str, further: &[String]) -> boo
     if tls.certificate().is_some_and(|own| tls.is_revoked(&own)) {
         return true;
     }
+    // No other machine may be left to ask.
+    let control = Tls::open(&layout.tls().join(nbd_ca::CONTROL)).ok();
+    if nbd_control::Removal::load(control, Some(&layout.service_state("control"))).is_known() {
+        return true;
+    }
     let known = Addresses::load(&layout.tls().join(nbd_ca::ROOT)).unwrap_or_default().api;
     thread::scope(|scope| {
         let addresses = known.iter().chain(further);
