@@ -90,29 +90,33 @@ pub struct Backup {
 
 /// A request to back up volumes now. Without `volumes` and `labels`, it covers all.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
 pub struct StartBackup {
     /// `VOLUME@NAME` chooses a snapshot.
+    #[serde(default)]
     pub volumes: Vec<String>,
     /// Covers the volumes that have all these labels.
+    #[serde(default)]
     pub labels: Labels,
     /// Backs up all volumes as of one instant.
+    #[serde(default)]
     pub together: bool,
     /// Reads and stores all data again.
+    #[serde(default)]
     pub full: bool,
     /// Downloads each new backup, and compares it with its snapshot.
+    #[serde(default)]
     pub verify: bool,
     /// Which backups stay, among those that no job has made. Default: all.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<String>,
     /// The IANA time zone in which `keep` counts periods. Default: UTC.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
     /// How long such backups of a deleted volume stay. Default: forever.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_deleted_seconds: Option<u64>,
     /// The most bytes to read from volumes in a second.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_rate: Option<u64>,
 }
 
