@@ -71,7 +71,8 @@ pub(crate) fn pages(frame: &Frame, text: &str) -> [String; 5] {
 fn a_project_is_offered_only_what_it_may_do() {
     let html = pages(&Frame { has_project: true, ..frame(true) }, "x")[..4].concat();
     let offered = Vec::from_iter(Action::PATHS.into_iter().filter(|path| html.contains(path)));
-    assert_eq!(offered, ["/console/operations/cancel", "/console/backups/restore"]);
+    let allowed = ["operations/cancel", "backups/restore", "backups/overwrite"];
+    assert_eq!(offered, allowed.map(|path| format!("/console/{path}")));
     assert!(offered.into_iter().all(link::is_for_projects) && !html.contains(link::NOTIFICATIONS));
 }
 

@@ -28,7 +28,7 @@ fn walk(site: &Site, snapshot: &str, session: &str, deleted: &str) -> Vec<String
             {
                 (None, _) => panic!("{route} has no rule"),
                 (Some("cluster" | "process" | "open"), _) | (_, Some("createVolume")) => 403,
-                (_, Some("addRepository" | "restoreVolume")) => 403,
+                (_, Some("addRepository" | "startBackup" | "restoreVolume")) => 403,
                 // It lacks the parameter `volume`.
                 (_, Some("listBackups")) => 400,
                 // The flatten of a missing volume has ended.
