@@ -83,9 +83,6 @@ impl Server {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let access = match runtime.context("start threads")?.block_on(flags.ask(path, api_flags))? {
             Answer::Known(access) => json!(access).to_string(),
-            Answer::Missing(failure) if !path.exists() && flags.key_file.is_none() => {
-                return Err(failure);
-            }
             Answer::Unknown | Answer::Missing(_) => String::new(),
         };
         // With this command's own output, the server would keep a script waiting for its end.
