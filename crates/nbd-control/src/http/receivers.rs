@@ -86,7 +86,7 @@ pub(super) async fn remove(
 /// Test a receiver
 ///
 /// Sends a message from this control API, also during a pause. A failure is in the field `error`,
-/// with the first line of the server's refusal. After 27 s, the delivery goes on without the caller.
+/// with the first line of the server's refusal. After 27 s, the delivery goes on by itself.
 #[utoipa::path(
     post, path = "/receivers/{name}/test", tag = "notifications", operation_id = "testReceiver",
     params(("name" = String, Path, description = "The receiver's name.")),

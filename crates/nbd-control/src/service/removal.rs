@@ -1,4 +1,4 @@
-//! Whether the cluster has removed this machine. Nobody tells it: nodes only refuse its certificate.
+//! Whether the cluster has removed this machine. Nodes only refuse its certificate.
 //!
 //! The answer must outlast those nodes and a restart. Otherwise the machine would resume its
 //! heartbeats just when the cluster has died.
