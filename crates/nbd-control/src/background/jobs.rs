@@ -4,7 +4,7 @@
 //! - `schedule`: when a run is due.
 //! - `runner`: holds the lease of a job, and starts and ends its runs.
 //! - `pass`: tries each volume once; `volumes` lists them; `tally` counts the results.
-//! - `places`: limits the backups of a process; `left`: the volumes that have left a job.
+//! - `permits`: limits the backups of a process; `left`: the volumes that have left a job.
 //! - `changes`: what callers ask for; `views` and `health`: what they see.
 
 mod changes;
@@ -12,7 +12,7 @@ mod coverage;
 mod health;
 mod left;
 mod pass;
-mod places;
+mod permits;
 mod record;
 mod runner;
 mod schedule;
@@ -24,7 +24,8 @@ mod volumes;
 
 pub(crate) use self::changes::{add, cancel, remove, request, update};
 pub(crate) use self::health::{warnings, watched};
-pub(crate) use self::places::{State, place};
+pub(crate) use self::pass::is_locked;
+pub(crate) use self::permits::{State, permit};
 use self::record::Jobs;
 pub(crate) use self::runner::run;
 pub(crate) use self::views::{get, list, operations};

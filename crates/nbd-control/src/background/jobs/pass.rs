@@ -25,7 +25,7 @@ use super::record::{Jobs, Outcome, RunState, StoredJob};
 use super::schedule::period;
 use super::tally::Tally;
 use super::volumes::{Covered, Key, covered, key, short_name};
-use super::{place, topic};
+use super::{permit, topic};
 use crate::background::copies::{self, Connection};
 use crate::background::{Background, repositories, saved_settings};
 use crate::metrics;
@@ -264,15 +264,15 @@ impl Pass {
     }
 
     /// `None` if the pass is stopped.
-    async fn place(&self) -> Option<impl Send> {
-        self.stop.run_until_cancelled(place(&self.api, &self.job.settings.repository)).await
+    async fn permit(&self) -> Option<impl Send> {
+        self.stop.run_until_cancelled(permit(&self.api, &self.job.settings.repository)).await
     }
 
     /// Backs up one waiting volume after the other.
     async fn work(&self, queue: &Mutex<Queue>, backups: &JobBackups<'_>, source: &Source) {
         loop {
             let Some(volume) = queue.lock().waiting.pop_front() else { return };
-            let Some(_place) = self.place().await else { return };
+            let Some(_permit) = self.permit().await else { return };
             let attempt = self.save(&volume, backups, source).await;
             self.count(&volume, attempt, &mut queue.lock());
         }
@@ -281,7 +281,7 @@ impl Pass {
     /// Backs up all waiting volumes as one group.
     async fn work_together(&self, queue: &Mutex<Queue>, backups: &JobBackups<'_>, source: &Source) {
         let volumes = Vec::from_iter(queue.lock().waiting.drain(..));
-        let Some(_place) = self.place().await else { return };
+        let Some(_permit) = self.permit().await else { return };
         let mut retries = 0..CONFLICT_RETRIES;
         let saved = loop {
             let (cluster, progress) = source.cluster();
@@ -433,7 +433,7 @@ fn is_conflict(failure: &Failure) -> bool {
     failure.kind() == FailureKind::Conflict
 }
 
-fn is_locked(failure: &Failure) -> bool {
+pub(crate) fn is_locked(failure: &Failure) -> bool {
     failure.cause() == Some(FailureCause::Locked)
 }
 

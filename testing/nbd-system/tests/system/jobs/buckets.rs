@@ -92,7 +92,7 @@ fn a_bucket_that_hangs_stalls_neither_the_api_nor_other_jobs() {
 }
 
 #[test]
-fn backups_that_hang_leave_a_place_to_another_repository() {
+fn backups_that_hang_leave_a_permit_to_another_repository() {
     let bucket = StandIn::start(State::default());
     let (_site, shell) = Site::start();
     with_server(&shell, &bucket.url()).add_repository(LOCATION);

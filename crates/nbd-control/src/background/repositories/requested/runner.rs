@@ -9,7 +9,7 @@ use std::time::Duration;
 use nbd_access::Principal;
 use nbd_api::{OperationState, human};
 use nbd_copy::backup::{self, Selection};
-use nbd_copy::{Failure, FailureCause, Outcome, Progress, RateLimit, Reporter};
+use nbd_copy::{Failure, Outcome, Progress, RateLimit, Reporter};
 use nbd_model::EventKind;
 use nbd_rpc::v1::Event;
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use super::{Requested, end, retention};
+use crate::background::jobs::is_locked;
 use crate::background::repositories::{self, Repositories};
 use crate::background::tasks::{Leased, POLL_INTERVAL, run_each, run_leased};
 use crate::background::{Background, copies, jobs, saved_settings};
@@ -147,12 +148,12 @@ async fn back_up(
         Selection { names: request.volumes, labels: request.labels.into_iter().collect() };
     let (mut volumes, mut sent) = (0, 0);
     loop {
-        let place =
-            progress.cancellable(async { Ok::<_, Failure>(jobs::place(&api, &name).await) });
-        let place = place.await?;
+        let permit =
+            progress.cancellable(async { Ok::<_, Failure>(jobs::permit(&api, &name).await) });
+        let permit = permit.await?;
         remarks.is_waiting.store(false, Ordering::Relaxed);
         let saved = save(&selection, &repository, Some(&keep), &cluster).await;
-        drop(place);
+        drop(permit);
         let Outcome { done, result } = match saved {
             Err(failure) if is_locked(&failure) => {
                 pause(&remarks).await;
@@ -195,8 +196,4 @@ async fn back_up(
 async fn pause(remarks: &Remarks) {
     remarks.is_waiting.store(true, Ordering::Relaxed);
     sleep(LOCK_PAUSE).await;
-}
-
-fn is_locked(failure: &Failure) -> bool {
-    failure.cause() == Some(FailureCause::Locked)
 }
