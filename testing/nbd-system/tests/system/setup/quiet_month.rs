@@ -127,6 +127,7 @@ mod long {
     struct Person<'a> {
         webhook: &'a Webhook,
         machine: &'a Machine,
+        alarm_time: Duration,
     }
 
     impl Person<'_> {
@@ -134,7 +135,7 @@ mod long {
         #[track_caller]
         fn hears(&self, kind: &str, state: &str) -> Value {
             self.webhook.inbox.wait_for("");
-            thread::sleep(SHORT_ALARM_TIME);
+            thread::sleep(self.alarm_time);
             let messages = self.webhook.inbox.take();
             assert_eq!(messages.len(), 1, "{kind}: {messages:#?}");
             let message = messages[0].json();
@@ -163,8 +164,8 @@ mod long {
     #[test]
     fn each_problem_beside_another_gives_one_message_whose_advice_ends_it() {
         let root = tempfile::tempdir().unwrap();
-        let ([a, _b, mut c], webhook) = cluster(root.path(), |it| it.variables.push(SHORT_DELAY));
-        let person = Person { webhook: &webhook, machine: &a };
+        let ([a, _b, _c], webhook) = cluster(root.path(), |it| it.variables.push(SHORT_DELAY));
+        let person = Person { webhook: &webhook, machine: &a, alarm_time: SHORT_ALARM_TIME };
         a.line("volume create log --size 1MiB --label tier=gold");
         a.line("job add nightly --repo offsite --every 7d --label tier=gold");
         a.line("job run nightly --wait");
@@ -222,6 +223,16 @@ mod long {
         monitor.answer(Answer::Status(200));
         person.follows(&advice, "notify test");
         person.hears("receiver_failing", "ended");
+    }
+
+    /// A load balancer counts as silent only after 5 s, so this needs the usual delay.
+    #[test]
+    fn a_lost_machine_beside_another_problem_gives_one_message() {
+        let root = tempfile::tempdir().unwrap();
+        let ([a, _b, mut c], webhook) = cluster(root.path(), |_| {});
+        let person = Person { webhook: &webhook, machine: &a, alarm_time: ALARM_TIME };
+        a.line("volume set db --label cinderblock/last-mirror=2020-01-01T00:00:00Z");
+        person.is_told("mirror_overdue", "db");
 
         c.kill();
         let advice = person.is_told("node_down", "c");
