@@ -11,7 +11,6 @@ import sys
 
 from aiosmtpd.smtp import SMTP, Envelope, Session
 
-
 DEFERRED: set[str] = set()
 
 
