@@ -8,6 +8,9 @@ pub(crate) const BACKUP_AGE_MAX: Duration = Duration::from_secs(36 * 3600);
 /// The default age at which a standby copy is overdue. A round usually takes seconds or minutes.
 pub(crate) const MIRROR_AGE_MAX: Duration = Duration::from_secs(3600);
 
+/// An import, restore or mirror that sends no request for this long probably hangs.
+pub(crate) const FILL_IDLE_MAX: Duration = Duration::from_mins(15);
+
 /// Volumes that a shard's status names for each kind of copy. The longest names then fit too.
 pub(crate) const COPIES_LISTED_MAX: usize = 100;
 

@@ -3005,7 +3005,7 @@ pub struct EndFillRequest {
     pub now_ms: u64,
 }
 /// The volumes of a shard that have no whole content: unfinished ones, or standbys without a round.
-/// A volume does not count while its writer is attached.
+/// A volume does not count while its writer is active.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IncompleteVolumes {
     #[prost(enumeration = "FillKind", tag = "1")]

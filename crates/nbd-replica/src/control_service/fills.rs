@@ -3,9 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use nbd_front::unix_time_ms;
 use nbd_model::command::{BeginFill, EndFill};
 use nbd_model::limits::{FILL_SOURCE_BYTES_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 use nbd_model::{Fill, FillKind, FormatLevel, Outcome, Rejection, VolumeId, WriterId};
+use nbd_replica_core::group::clock;
 use nbd_rpc::v1;
 use tonic::Status;
 use tracing::info;
@@ -13,7 +15,7 @@ use tracing::info;
 use super::clones::chain_too_long;
 use super::leader::{ControlLeader, count, encode_error, refused, run_error, unexpected};
 use super::{check, wire};
-use crate::limits::LATEST_LISTED_MAX;
+use crate::limits::{FILL_IDLE_MAX, LATEST_LISTED_MAX};
 
 /// The refusal of a call that a fill does not allow.
 pub(super) fn not_whole(rejection: Rejection) -> Status {
@@ -145,8 +147,8 @@ impl ControlLeader<'_> {
     pub(super) fn incomplete_volumes(&self) -> Vec<v1::IncompleteVolumes> {
         let (mut by_kind, mut volumes) = (BTreeMap::new(), self.reader().filled_volumes());
         if !volumes.is_empty() {
-            let attached = self.shard.attached.by_volume();
-            volumes.retain(|volume| !attached.contains_key(&volume.id));
+            let active = self.shard.attached.active(FILL_IDLE_MAX, clock::now(), unix_time_ms());
+            volumes.retain(|volume| !active.contains(&volume.id));
         }
         for volume in volumes {
             if let Some(fill) = volume.fill.filter(|it| !it.is_standby() || it.snapshot.is_none()) {

@@ -3,7 +3,7 @@
 //! Requests never take the registry's lock, because each attachment has its own atomic counters.
 //! When an attachment is dropped, its counters are added to the totals of its volume.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -162,6 +162,18 @@ impl Attachments {
             *attached.entry(volume).or_default() += 1;
         }
         attached
+    }
+
+    /// The volumes that a session has attached, or sent a request to, within `time`. `now` and
+    /// `unix_ms` are the present by the monotonic clock and by the wall clock.
+    pub fn active(&self, time: Duration, now: Timestamp, unix_ms: u64) -> HashSet<VolumeId> {
+        let is_active = |attachment: &&Arc<Attachment>| {
+            let periods = recent::period(now).saturating_sub(attachment.recent.latest_period());
+            let idle = Duration::from_nanos(periods.saturating_mul(recent::PERIOD_NS));
+            idle.min(Duration::from_millis(unix_ms.abs_diff(attachment.attached_ms))) <= time
+        };
+        let registry = self.registry.lock();
+        registry.live.values().flatten().filter(is_active).map(|it| it.volume).collect()
     }
 
     /// How many sessions are attached to one volume.
@@ -354,6 +366,21 @@ mod tests {
         assert_eq!(now(1), both);
         again.attachment.read(1, Timestamp(0), Timestamp(0));
         assert_eq!(now(1).reads, 2);
+    }
+
+    #[test]
+    fn a_volume_is_active_for_a_while_after_its_attachment_or_its_last_request() {
+        let attachments = Attachments::default();
+        let [_silent, busy] = [1, 2].map(|id: u8| register(&attachments, id.into(), id.into()));
+        let second = |second: u64| Timestamp((5000 + second) * 1_000_000_000);
+        let active = |after: u64| {
+            let unix_ms = busy.attachment.attached_ms + after * 1000;
+            attachments.active(Duration::from_secs(900), second(after), unix_ms)
+        };
+        assert_eq!(active(100).len(), 2);
+        busy.attachment.read(512, second(600), second(601));
+        assert_eq!(active(1000), HashSet::from([VolumeId(2)]));
+        assert!(active(1600).is_empty());
     }
 
     #[test]
