@@ -205,6 +205,26 @@ async fn allow_survives_a_wrong_directory_and_changes_to_tls_once_it_is_correcte
 }
 
 #[tokio::test]
+async fn an_alert_from_an_unverified_server_revokes_nothing() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    const CERTIFICATE_REVOKED: [u8; 7] = [21, 3, 3, 0, 2, 2, 44];
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            stream.write_all(&CERTIFICATE_REVOKED).await.unwrap();
+            // Closing with unread data would reset the connection before the alert is read.
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        }
+    });
+    let ca = Ca::new(Mode::Require);
+    let mut client = SessionClient::new(channel(&ca.node("n2").security, "n1", &address));
+    let status = client.list(v1::ListRequest::default()).await.unwrap_err();
+    assert!(nbd_rpc::is_denied(&status) && !nbd_rpc::is_revoked(&status), "{status}");
+}
+
+#[tokio::test]
 async fn a_caller_can_tell_a_denial_from_a_node_that_is_down() {
     let (ca, foreign) = (Ca::new(Mode::Require), Ca::new(Mode::Require));
     let address = serve(&ca.node("n1").security).await;

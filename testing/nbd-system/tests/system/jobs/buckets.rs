@@ -18,6 +18,17 @@ fn with_server(shell: &Shell, url: &str) -> Shell {
 }
 
 #[test]
+fn a_failed_repo_add_keeps_the_key_of_the_repository_that_it_has_created() {
+    let bucket = StandIn::start(State { forbids_deletions: true, ..State::default() });
+    let (_site, shell) = Site::start();
+    let shell = with_server(&shell, &bucket.url());
+    let add = format!("repo add offsite {LOCATION} --key-file key");
+    shell.prints(&add, 3, "keep the new key");
+    bucket.state().forbids_deletions = false;
+    shell.run(&add);
+}
+
+#[test]
 fn secrets_and_the_answers_of_servers_appear_nowhere() {
     let (bucket, webhook) = (StandIn::start(State::default()), Webhook::start().unwrap());
     let (site, shell) = Site::start();

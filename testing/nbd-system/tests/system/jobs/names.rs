@@ -150,6 +150,7 @@ fn the_cluster_backs_up_a_volume_on_request() {
     }
     assert_eq!(shell.column("repo list offsite", "volume"), ["db"]);
     shell.assert_restores("copy", "tuesday");
+    assert_eq!(shell.run("backup offsite db --keep last:1 --quiet").lines().count(), 1);
     shell.prints("backup offsite typo", 2, "typo");
     shell.prints("backup offsite -l tier=gold", 2, "labels");
     shell.prints("backup offsite db@typo", 1, "no snapshot");
@@ -178,4 +179,19 @@ fn a_requested_backup_waits_for_a_job_and_outlives_its_control_api() {
     let shell = shell.at(&successor);
     shell.wait_for_success(id.unwrap());
     shell.assert_restores("copy", "image");
+}
+
+#[test]
+fn a_repository_stays_while_a_requested_backup_runs() {
+    let (_site, shell) = Site::start();
+    shell.add_repository("repo");
+    shell.import("image", 16, "db --create");
+    let mut command = shell.command("backup offsite db --limit-rate 64KiB");
+    let mut waiting = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let all = shell.wait("operation list", |it| it[0]["kind"] == "backup");
+    let id = text(&all[0]["id"]);
+    shell.prints("repo remove offsite", 3, id);
+    shell.run(&format!("operation cancel {id}"));
+    assert_eq!(waiting.wait().unwrap().code(), Some(1));
+    shell.run("repo remove offsite");
 }

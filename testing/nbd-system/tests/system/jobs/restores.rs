@@ -75,6 +75,15 @@ fn the_first_backup_in_a_new_cluster_builds_only_on_a_proven_base() {
 }
 
 #[test]
+fn a_requested_backup_is_a_base_too_if_its_volume_had_a_job() {
+    let (site, shell) = shop();
+    shell.run("backup offsite db");
+    let (_site, shell) = rebuild((site, shell));
+    shell.run(&format!("{RESTORE} db"));
+    assert_eq!(shell.json(&format!("{BACKUP} db"))[0]["read_bytes"], 0);
+}
+
+#[test]
 fn an_interrupted_restore_leaves_a_base_that_later_writes_do_not_spoil() {
     let (site, shell) = rebuild(shop());
     let gate = Gate::new(site.control.http_address());

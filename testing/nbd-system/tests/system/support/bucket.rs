@@ -21,6 +21,8 @@ pub(crate) struct State {
     pub(crate) needs_checksum: bool,
     /// What `rclone serve s3` does.
     pub(crate) sends_parts_with_200: bool,
+    /// The credentials may write, but not delete.
+    pub(crate) forbids_deletions: bool,
     /// A lifecycle rule has moved these objects to Glacier.
     pub(crate) archived: BTreeSet<String>,
     pub(crate) objects: BTreeMap<String, Vec<u8>>,
@@ -129,6 +131,7 @@ impl State {
                 self.objects.insert(key.to_owned(), body);
                 text(200, "")
             }
+            "DELETE" if self.forbids_deletions => refusal(403, "AccessDenied"),
             "DELETE" => {
                 self.objects.remove(key);
                 text(204, "")
