@@ -75,18 +75,11 @@ pub fn refresh_at(dir: &Path, server: Server, pace: RefreshPace) -> Result<(), R
     let connect = |server| Client::with_tls(server, Some(tls.clone())).with_timeout(pace.timeout);
     let client = connect(server);
     let answer = client.ask(&requests::addresses())?;
-    // A control API that has just started may know no addresses yet.
-    let newest = |new: Vec<String>, old: Vec<String>| if new.is_empty() { old } else { new };
-    let (mut api, nbd) = (newest(answer.api, known.api.clone()), newest(answer.nbd, known.nbd));
-    // A machine that has moved lists its former address, until shard 0 has a leader.
     let answering = client.responsive_server()?;
     let is_answering = |it: &String| {
         Server::with_tls_at(std::slice::from_ref(it)).is_some_and(|it| it.includes(answering))
     };
-    if !api.iter().any(is_answering) {
-        api.extend(known.api.into_iter().filter(is_answering));
-    }
-    Addresses { api, nbd }.save(dir)?;
+    updated(known, Addresses { api: answer.api, nbd: answer.nbd }, is_answering).save(dir)?;
     // The trust comes first, because the next CA may sign the new certificate.
     if let Some(trust) = &answer.trust {
         nbd_ca::install_trust(dir, trust)?;
@@ -99,6 +92,28 @@ pub fn refresh_at(dir: &Path, server: Server, pace: RefreshPace) -> Result<(), R
         connect(server).send(&requests::addresses())?;
     }
     Ok(())
+}
+
+/// The addresses to store after the control API that `is_answering` has sent the `listed` ones.
+fn updated(
+    known: Addresses,
+    listed: Addresses,
+    is_answering: impl Fn(&String) -> bool,
+) -> Addresses {
+    // A control API that has just started may know no addresses yet.
+    let newest = |new: Vec<String>, old: &[String]| if new.is_empty() { old.to_vec() } else { new };
+    let (mut api, mut nbd) = (newest(listed.api, &known.api), newest(listed.nbd, &known.nbd));
+    // A machine that has moved lists its former addresses, until shard 0 has the new ones.
+    if !api.iter().any(&is_answering)
+        && let Some(moved) = known.api.into_iter().find(is_answering)
+    {
+        let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());
+        let is_missing = |it: &String| host(it) == host(&moved) && !nbd.contains(it);
+        let missing = Vec::from_iter(known.nbd.into_iter().filter(is_missing));
+        nbd.extend(missing);
+        api.push(moved);
+    }
+    Addresses { api, nbd }
 }
 
 /// Gets a valid certificate for the present key. The connection presents none.
@@ -126,6 +141,18 @@ fn begin_attempt(stamp: &Path, interval: Duration) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_machine_that_still_lists_its_former_addresses_keeps_its_new_ones() {
+        let at = |hosts: &[&str]| {
+            let with = |port: u16| hosts.iter().map(|host| format!("{host}:{port}")).collect();
+            Addresses { api: with(8090), nbd: with(10809) }
+        };
+        let after = |listed| updated(at(&["new", "gone"]), listed, |it| it == "new:8090");
+        assert_eq!(after(at(&["old"])), at(&["old", "new"]));
+        assert_eq!(after(at(&["new"])), at(&["new"]));
+        assert_eq!(after(at(&[])), at(&["new", "gone"]));
+    }
 
     #[test]
     fn attempts_pause_also_after_a_failure_or_a_step_of_the_clock() {
