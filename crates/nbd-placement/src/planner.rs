@@ -202,12 +202,22 @@ impl Planner {
         }
         view.nodes[index].is_leaving = true;
         let mut blocked = view.try_removals();
-        if let Some(own) = blocked.iter().position(|(from, _)| *from == index) {
-            return Err(blocked.swap_remove(own).1);
-        }
+        let own = blocked.iter().position(|(from, _)| *from == index);
         // Another removal that is blocked anyway is no reason to refuse this one.
-        let before = View::new(self, now, map).try_removals().len();
-        blocked.into_iter().nth(before).map_or(Ok(()), |(_, obstacle)| Err(obstacle))
+        let first = own.unwrap_or_else(|| View::new(self, now, map).try_removals().len());
+        if first >= blocked.len() {
+            return Ok(());
+        }
+        // A node that has just joined may be the target that is missing.
+        if map.nodes.keys().any(|name| self.awaits_first_report(now, name)) {
+            return Err(Obstacle::Starting);
+        }
+        Err(blocked.swap_remove(first).1)
+    }
+
+    fn awaits_first_report(&self, now: Duration, node: &NodeName) -> bool {
+        let is_new = |it: &NodeMemory| it.report.is_none() && self.silent_for(now, node).is_none();
+        self.nodes.get(node).is_none_or(is_new)
     }
 
     /// The last report of `node`.

@@ -217,6 +217,21 @@ fn a_removal_needs_room_beside_other_removals_and_no_wait_if_the_node_is_dead() 
 }
 
 #[test]
+fn a_removal_waits_for_the_first_report_of_a_new_node_but_not_for_ever() {
+    for reports in [true, false] {
+        let mut world = cluster(&[0, 1, 2], &[[0, 1, 2]]);
+        world.run(60);
+        let new = world.join(3, 1000 * GIB);
+        world.nodes[new].is_muted = !reports;
+        assert_eq!(world.remove(2).unwrap_err().kind(), "starting");
+        // The planner learns of the node after 5 s, and then waits for 12 s.
+        world.run(20);
+        let refusal = world.remove(2).err().map(|obstacle| obstacle.kind());
+        assert_eq!(refusal, (!reports).then_some("target_unavailable"));
+    }
+}
+
+#[test]
 fn a_silent_shard_holds_back_only_the_removal_of_its_own_nodes() {
     let mut world = cluster(&[0, 1, 2, 3, 4], &[[0, 1, 2]]);
     world.step();
