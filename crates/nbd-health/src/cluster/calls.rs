@@ -131,7 +131,8 @@ calls! { Control, control, target, target, identity:
     Idempotent trace_volume(TraceVolumeRequest) -> v1::TraceVolumeReply;
     ReadOnly activity(ActivityRequest) -> v1::ActivityReply;
     ReadOnly get_shard(GetShardRequest) -> v1::GetShardReply;
-    Idempotent cordon_node(CordonNodeRequest) -> v1::CordonNodeReply;
+    /// A cordon can start an election, which a second attempt would have to wait for.
+    AfterRead cordon_node(CordonNodeRequest) -> v1::CordonNodeReply;
 }
 
 calls! { Control, control, target, target, require_upgrade:

@@ -29,6 +29,9 @@ pub(crate) enum RetryPolicy {
     /// only after the previous one has failed or timed out, so that attempts cannot overtake each
     /// other.
     Idempotent,
+    /// Like `Idempotent`, and an attempt may take all the time of the call. It must directly follow
+    /// a read of the shard, which selects a contact that is not frozen.
+    AfterRead,
     /// Only the API client may decide to retry. The call ends after the first attempt that may have
     /// taken effect.
     AtMostOnce,
@@ -125,8 +128,8 @@ impl Cluster {
     ) -> Result<AnyReply, CallError> {
         let shard = route.shard;
         self.shard_count_check().check().map_err(|error| unavailable(shard, error.to_string()))?;
-        let attempt_max =
-            if policy == RetryPolicy::Lengthy { Duration::MAX } else { ATTEMPT_TIMEOUT };
+        let is_unlimited = matches!(policy, RetryPolicy::AfterRead | RetryPolicy::Lengthy);
+        let attempt_max = if is_unlimited { Duration::MAX } else { ATTEMPT_TIMEOUT };
         let is_once = matches!(policy, RetryPolicy::AtMostOnce | RetryPolicy::Lengthy);
         let mut attempts =
             Attempts { uncertain, ..Attempts::new(self.contacts(shard), self.config()) };

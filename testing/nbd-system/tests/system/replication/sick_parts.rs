@@ -55,6 +55,7 @@ fn a_leader_is_drained_under_writes_while_all_disks_are_slow() {
     thread::scope(|scope| {
         let drain = scope.spawn(|| {
             let drain = control.send("POST", &format!("/api/v1/nodes/{name}/drain"), &[], "");
+            assert_eq!(drain.status, 202, "{drain:?}");
             let operation = drain.header("location").unwrap().strip_prefix("/api/v1/").unwrap();
             wait_for(&control, operation, |operation| operation["state"] == "done");
         });
@@ -65,6 +66,17 @@ fn a_leader_is_drained_under_writes_while_all_disks_are_slow() {
     });
     assert!(client.read(0, 4096).unwrap() == [byte; 4096]);
     assert_ne!(cluster.wait_leader(), leader);
+}
+
+// Bug: each attempt ended after 1.5 s, so the API answered 503 for a cordon that took effect.
+#[test]
+fn a_cordon_waits_for_a_slow_commit() {
+    let (cluster, disks) = cluster_with_disks();
+    let control = control(&cluster);
+    let name = cluster.at(cluster.followers()[0]).name();
+    disks.iter().for_each(|disk| disk.delay_syncs(Duration::from_millis(1600)));
+    let cordon = control.send("POST", &format!("/api/v1/nodes/{name}/cordon"), &[], "");
+    assert_eq!(cordon.status, 200, "{cordon:?}");
 }
 
 // Bug: heartbeats still passed, so the leader stayed, all writes hung, and health said "ok".
