@@ -145,7 +145,10 @@ impl Host {
             self.virsh("domjobabort vm")
         })?;
         let error = migration.finish().err().context("the cancelled migration has succeeded")?;
-        ensure!(error.to_string().contains("canceled"), error);
+        // A cancel closes the socket. If qemu is writing to it just then, it reports a failure, and
+        // virsh prints what the target says about each stream that ends early.
+        let results = ["canceled", "load of migration failed"];
+        ensure!(results.iter().any(|result| error.to_string().contains(result)), error);
         Ok(())
     }
 
