@@ -145,10 +145,7 @@ impl Host {
             self.virsh("domjobabort vm")
         })?;
         let error = migration.finish().err().context("the cancelled migration has succeeded")?;
-        // A cancel closes the socket. If qemu is writing to it just then, it reports a failure, and
-        // virsh prints what the target says about each stream that ends early.
-        let results = ["canceled", "load of migration failed"];
-        ensure!(results.iter().any(|result| error.to_string().contains(result)), error);
+        ensure!(error.to_string().contains("canceled"), error);
         Ok(())
     }
 
