@@ -44,6 +44,18 @@ pub struct Host {
 #[derive(Debug)]
 pub struct Migration(JoinHandle<Result<String>>);
 
+/// How the guest's memory reaches the target.
+#[derive(Clone, Copy, Debug)]
+enum Transport {
+    /// From qemu to qemu.
+    Direct,
+    /// Through both `libvirtd`, slowly enough for a cancel.
+    ///
+    /// A direct migration has a return path, which qemu 7.2 shuts down before it records a cancel.
+    /// A write in between makes the migration fail instead. A tunnel has no return path.
+    SlowTunnel,
+}
+
 impl Host {
     /// Starts two hosts. Returns `None` if this machine lacks what [`NEEDS`] names.
     pub fn pair() -> Result<Option<[Self; 2]>> {
@@ -133,12 +145,12 @@ impl Host {
 
     /// Moves the virtual machine to `target`.
     pub fn migrate(&self, target: &Self) -> Result<()> {
-        self.start_migration(target, SOCKET, 1000).finish()
+        self.start_migration(target, SOCKET, Transport::Direct).finish()
     }
 
     /// Starts a migration, and cancels it while it copies memory.
     pub fn migrate_and_cancel(&self, target: &Self) -> Result<()> {
-        let migration = self.start_migration(target, SOCKET, 1);
+        let migration = self.start_migration(target, SOCKET, Transport::SlowTunnel);
         poll(DEADLINE, POLL_INTERVAL, || {
             let status = self.monitor("query-migrate")?;
             ensure!(status.contains(r#""active""#), "the copy does not start: {status}");
@@ -164,7 +176,7 @@ impl Host {
             gate::spawn(listener, host.path(SOCKET), phase, reached.clone());
         }
         drop(reached);
-        let migration = self.start_migration(target, "gate", 1000);
+        let migration = self.start_migration(target, "gate", Transport::Direct);
         let Ok(_guard) = guards.recv_timeout(DEADLINE) else {
             return Err(anyhow!("the migration ends before {phase:?}: {:?}", migration.finish()));
         };
@@ -172,12 +184,15 @@ impl Host {
         Ok(migration)
     }
 
-    fn start_migration(&self, target: &Self, socket: &str, mib_per_second: u32) -> Migration {
+    fn start_migration(&self, target: &Self, socket: &str, transport: Transport) -> Migration {
         let mut virsh = self.command(socket);
         virsh.args(["migrate", "--live", "vm", &target.uri(socket), "--xml=target.xml"]);
         virsh.args(["--persistent", "--persistent-xml=target.xml", "--undefinesource"]);
-        virsh.arg(format!("--migrateuri=unix://{}", target.path("migration").display()));
-        virsh.arg(format!("--bandwidth={mib_per_second}"));
+        let direct = format!("--migrateuri=unix://{}", target.path("migration").display());
+        match transport {
+            Transport::Direct => virsh.args([&direct, "--bandwidth=1000"]),
+            Transport::SlowTunnel => virsh.args(["--p2p", "--tunnelled", "--bandwidth=1"]),
+        };
         Migration(thread::spawn(move || subprocess::output(&mut virsh, DEADLINE)))
     }
 
