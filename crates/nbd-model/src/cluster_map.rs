@@ -6,22 +6,23 @@
 mod access;
 mod copies;
 mod encoding;
+mod machines;
 mod records;
 mod restart;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::access::{ACCESS_BYTES_MAX, MapAccess};
 pub use self::copies::{REPLICAS_MAX, ShardCopies};
+pub use self::machines::{DISKS_MAX, DiskName, default_zone, is_loopback, machine_of};
 pub use self::records::{CONTROL_SILENCE_MAX, MapRecord, RECORD_BYTES_MAX, RecordKind};
 pub use self::restart::{REFUSAL_BYTES_MAX, RestartOrder, RestartStage};
 use crate::cluster_id::ClusterId;
-use crate::ids::{NAME_BYTES_MAX, NodeName, ShardId, Term, Zone};
+use crate::ids::{NodeName, ShardId, Term, Zone};
 use crate::limits::TERM_JUMP_MIN;
 use crate::lineage::ShardOrigin;
 use crate::members::ReplicaAddresses;
@@ -211,25 +212,6 @@ impl MapNode {
     pub fn new(directory: u128, addresses: ReplicaAddresses, zone: Zone) -> Self {
         Self { directory, addresses, zone, is_leaving: false, flags: NodeFlags::default() }
     }
-}
-
-/// The zone of a node without `--zone`: the host of its gRPC address, or its name on loopback.
-#[must_use]
-pub fn default_zone(node: &NodeName, grpc: &str) -> Zone {
-    let label: String = host_of(grpc).replace(':', "-").chars().take(NAME_BYTES_MAX).collect();
-    label.parse().ok().filter(|_| !is_loopback(grpc)).unwrap_or_else(|| node.into())
-}
-
-/// Whether an address of the form host:port plainly stays on its machine.
-#[must_use]
-pub fn is_loopback(address: &str) -> bool {
-    let host = host_of(address);
-    host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-        || host.rsplit('.').next() == Some("localhost")
-}
-
-fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 impl Placement {

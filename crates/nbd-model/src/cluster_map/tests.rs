@@ -1,4 +1,5 @@
 use super::*;
+use crate::ids::NAME_BYTES_MAX;
 use crate::command::encode_set_map;
 use crate::limits::ADDRESS_BYTES_MAX;
 use crate::{Command, decode_all, golden};
