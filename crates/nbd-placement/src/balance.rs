@@ -31,7 +31,7 @@ struct Scale {
 type Replica<'a> = (usize, Member<'a>);
 
 impl<'a> View<'a> {
-    /// Gives each free node at most one replica, from the most loaded node that has a suitable one.
+    /// Gives each free machine at most one replica, from the most loaded node that has a suitable one.
     pub(crate) fn balance_data(&mut self) {
         let mut movable = vec![Vec::new(); self.nodes.len()];
         for (index, shard) in self.shards.iter().enumerate() {
@@ -49,8 +49,8 @@ impl<'a> View<'a> {
             self.sort(&mut open, goal);
             for to in open.clone() {
                 let target = &self.nodes[to];
-                if target.receives > 0
-                    || target.is_wanted
+                if self.machine(to).receives > 0
+                    || self.machine(to).is_wanted
                     || target.backoff.is_pausing(self.now, TARGET_BACKOFF_MAX)
                 {
                     continue;
@@ -64,7 +64,7 @@ impl<'a> View<'a> {
                         self.sort(&mut open, goal);
                     }
                     // The target waits, because a worse source would need a replica back later.
-                    Some(_) => self.nodes[to].receives += 1,
+                    Some(_) => self.machine_mut(to).receives += 1,
                     None => {}
                 }
             }
@@ -77,7 +77,7 @@ impl<'a> View<'a> {
     }
 
     fn can_send(&self, shard: usize) -> bool {
-        let sender = &self.nodes[self.shards[shard].leader];
+        let sender = self.machine(self.shards[shard].leader);
         sender.sends < SENDS_MAX && !sender.is_wanted
     }
 

@@ -10,10 +10,10 @@ use crate::plan::{Action, CancelReason};
 use crate::report::MoveReport;
 use crate::view::{Member, Shard, View};
 
-/// A copy whose place a repair can take.
+/// A copy whose place a repair can take, with the machines that it occupies.
 pub(crate) struct Preemptible {
     sender: usize,
-    target: usize,
+    target: Option<usize>,
     /// `None` if the move is already being cancelled.
     cancel: Option<Action>,
 }
@@ -36,7 +36,9 @@ impl View<'_> {
                     to: running.to.clone(),
                     reason,
                 };
-                let copy = |cancel| Preemptible { sender: shard.leader, target, cancel };
+                let sender = self.nodes[shard.leader].machine;
+                let receiver = self.receiver(target);
+                let copy = |cancel| Preemptible { sender, target: receiver, cancel };
                 let has_stalled = self.now.saturating_sub(progress.changed_at) >= STALLED_AFTER;
                 if self.now < progress.cancelling_until {
                     self.preemptible.push(copy(None));
@@ -63,8 +65,9 @@ impl View<'_> {
     /// Ranks how long a repair would wait for `target`: not at all, for a running cancellation, for
     /// a new cancellation, or for a whole copy.
     pub(crate) fn repair_delay(&self, target: usize) -> u8 {
-        let copy = || self.preemptible.iter().find(|copy| copy.target == target);
-        match self.nodes[target].receives {
+        let target = self.nodes[target].machine;
+        let copy = || self.preemptible.iter().find(|copy| copy.target == Some(target));
+        match self.machines[target].receives {
             0 => 0,
             1 => copy().map_or(3, |copy| 1 + u8::from(copy.cancel.is_some())),
             _ => 3,
@@ -73,16 +76,17 @@ impl View<'_> {
 
     /// Cancels the balancing moves that keep `sender` from copying to `target`, if that is enough.
     pub(crate) fn preempt(&mut self, sender: usize, target: usize) {
+        let (sender, target) = (self.nodes[sender].machine, self.nodes[target].machine);
         let copies = &self.preemptible;
         let mut chosen: Vec<_> =
-            (0..copies.len()).filter(|i| copies[*i].target == target).collect();
-        if chosen.len() < self.nodes[target].receives {
+            (0..copies.len()).filter(|i| copies[*i].target == Some(target)).collect();
+        if chosen.len() < self.machines[target].receives {
             return;
         }
         let freed = chosen.iter().filter(|i| copies[**i].sender == sender).count();
         let mut others = (0..copies.len())
-            .filter(|i| copies[*i].sender == sender && copies[*i].target != target);
-        for _ in SENDS_MAX + freed..=self.nodes[sender].sends {
+            .filter(|i| copies[*i].sender == sender && copies[*i].target != Some(target));
+        for _ in SENDS_MAX + freed..=self.machines[sender].sends {
             let Some(other) = others.next() else { return };
             chosen.push(other);
         }
@@ -91,8 +95,8 @@ impl View<'_> {
             self.plan.actions.extend(self.preemptible.remove(index).cancel);
         }
         // The repair holds its place, so that no further move is cancelled for the same place.
-        self.nodes[target].receives += 1;
-        self.nodes[sender].sends = self.nodes[sender].sends.saturating_add(1).min(SENDS_MAX);
+        self.machines[target].receives += 1;
+        self.machines[sender].sends = self.machines[sender].sends.saturating_add(1).min(SENDS_MAX);
     }
 
     fn cancel_reason(

@@ -229,14 +229,15 @@ impl View<'_> {
         to: usize,
         is_urgent: bool,
     ) -> Result<(), Blocker> {
-        let is_receiving = self.nodes[to].receives > 0;
-        if !is_receiving && self.nodes[sender].sends < SENDS_MAX {
+        let is_receiving = self.machine(to).receives > 0;
+        if !is_receiving && self.machine(sender).sends < SENDS_MAX {
             return Ok(());
         }
         if is_urgent {
             self.preempt(sender, to);
         }
-        (self.nodes[sender].is_wanted, self.nodes[to].is_wanted) = (true, true);
+        self.machine_mut(sender).is_wanted = true;
+        self.machine_mut(to).is_wanted = true;
         Err(Blocker::NodeBusy { node: self.name(if is_receiving { to } else { sender }) })
     }
 

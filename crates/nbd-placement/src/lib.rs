@@ -10,6 +10,7 @@ mod cancel;
 mod evacuate;
 mod leaders;
 mod limits;
+mod machines;
 mod memory;
 mod obstacle;
 mod plan;

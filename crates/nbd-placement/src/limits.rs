@@ -44,7 +44,7 @@ pub(crate) const TRANSFER_INTERVAL: Duration = Duration::from_secs(600);
 /// A plan begins no further transfers beyond this number, so that few clients reconnect at once.
 pub(crate) const PLAN_TRANSFERS_MAX: usize = 16;
 
-/// A node sends this many copies at once, which leaves bandwidth for its clients.
+/// A machine sends this many copies at once, which leaves bandwidth for its clients.
 pub(crate) const SENDS_MAX: usize = 2;
 
 /// A larger difference of fill, in points, is worth a copy.

@@ -14,8 +14,9 @@ pub enum Obstacle {
     #[error("the planner has just started, and lacks some reports: wait a few seconds")]
     Starting,
     #[error(
-        "nothing moves, because {silent} of {nodes} nodes are silent, which is more than a third: \
-         check the network, start these nodes, or give lost ones up with `nbdctl node remove`"
+        "nothing moves, because {silent} of {nodes} nodes are silent, which amounts to more than \
+         a third of the machines: check the network, start these nodes, or give lost ones up with \
+         `nbdctl node remove`"
     )]
     ManySilent { silent: usize, nodes: usize },
     #[error("shard {shard} cannot change, because {NO_MAJORITY}")]
@@ -66,7 +67,7 @@ pub enum Blocker {
          discard the data with `nbdctl shard add`, or add a node"
     )]
     KeptReplica { node: NodeName },
-    #[error("node {node} is busy with other copies: wait for them")]
+    #[error("the machine of node {node} is busy with other copies: wait for them")]
     NodeBusy { node: NodeName },
     #[error("another change of the shard comes first: wait for it")]
     ShardBusy,

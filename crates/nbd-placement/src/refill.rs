@@ -40,8 +40,7 @@ impl View<'_> {
         self.add_home(index, to);
         wait?;
         self.take_turn(leader, to, true)?;
-        self.nodes[leader].sends += 1;
-        self.nodes[to].receives += 1;
+        self.count_copy(leader, to);
         let (members, bytes) = (memory.report.member_ids(), memory.report.bytes);
         self.plan.actions.push(Action::Add { shard: id, members, to: self.name(to), bytes });
         Ok(())

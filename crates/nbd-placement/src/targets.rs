@@ -66,10 +66,13 @@ impl View<'_> {
         }
     }
 
-    /// Whether `to` is in another zone than each node of the shard except `from`.
+    /// Whether `to` is in another zone than each node of the shard except `from`. An old map can
+    /// give one machine several zones, so the machine must differ too.
     pub(crate) fn has_free_zone(&self, shard: &Shard<'_>, from: Option<usize>, to: usize) -> bool {
         let zone = |node: usize| self.nodes[node].zone_number;
+        let machine = |node: usize| self.nodes[node].machine;
         is_free(zone(to), shard.staying(from).filter_map(zone))
+            && is_free(Some(machine(to)), shard.staying(from).map(machine))
     }
 
     /// The node for a missing copy, which takes any free one. Other moves wait for the best node,

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use nbd_model::cluster_map::REPLACE_CORDONED_AFTER;
 use nbd_model::{ClusterMap, MoveReason, NodeName, ReplicaId, ShardId, ShardOrigin, Zone};
-use nbd_planted::{Fault, is_planted};
 
 use crate::cancel::Preemptible;
 use crate::limits::{DELAY_MAX, FAILURES_REPORTED, SHARD_BACKOFF_MAX, SILENT_AFTER, STALLED_AFTER};
+use crate::machines::Machine;
 use crate::memory::{Backoff, ShardMemory};
 use crate::obstacle::{Blocker, Obstacle};
 use crate::plan::{Action, Plan, RunningMove, RunningSplit};
@@ -24,11 +24,14 @@ pub(crate) struct View<'a> {
     pub map: &'a ClusterMap,
     /// The nodes of the map, and then the nodes that only reports name.
     pub nodes: Vec<Node<'a>>,
+    /// Each machine has the index of its first node. The other entries are unused.
+    pub machines: Vec<Machine>,
     /// The shards that have been reported, the largest first, because these fit on fewer nodes.
     pub shards: Vec<Shard<'a>>,
     pub preemptible: Vec<Preemptible>,
     pub plan: Plan,
     zone_numbers: BTreeMap<&'a Zone, usize>,
+    machine_numbers: BTreeMap<&'a str, usize>,
     indexes: BTreeMap<&'a NodeName, usize>,
 }
 
@@ -38,14 +41,13 @@ pub(crate) struct Node<'a> {
     pub zone: Option<&'a Zone>,
     /// Stands for the zone, because a plan compares zones millions of times.
     pub zone_number: Option<usize>,
+    pub machine: usize,
     pub silent_for: Option<Duration>,
     pub is_leaving: bool,
     pub is_cordoned: bool,
     pub is_resting: bool,
     pub is_disk_hung: bool,
     pub declines_leadership: bool,
-    /// An urgent move waits for the node, so balancing must not occupy it.
-    pub is_wanted: bool,
     /// A split is running or planned on the node.
     pub is_splitting: bool,
     /// The node reports a shard that the map lacks. Any of its other shards may be the parent.
@@ -61,8 +63,6 @@ pub(crate) struct Node<'a> {
     other_bytes: f64,
     /// The bytes that the node lacks of its fair part. Only known while a split is due.
     pub below_fair_part: f64,
-    pub receives: usize,
-    pub sends: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -123,10 +123,12 @@ impl<'a> View<'a> {
             now,
             map,
             nodes: Vec::new(),
+            machines: Vec::new(),
             shards: Vec::new(),
             preemptible: Vec::new(),
             plan: Plan::default(),
             zone_numbers: BTreeMap::new(),
+            machine_numbers: BTreeMap::new(),
             indexes: BTreeMap::new(),
         };
         let mut stored = Stored::new();
@@ -175,19 +177,7 @@ impl<'a> View<'a> {
 
     /// The reason why nothing may start, except the removals that an operator has asked for.
     pub(crate) fn halt(&self) -> Option<Obstacle> {
-        let listed = &self.nodes[..self.map.nodes.len()];
-        // A node that was replaced or given up is no sign of a present outage.
-        let is_missed = |node: &&Node<'_>| {
-            let has_replica =
-                self.map.has_replica_on(node.name) || is_planted(Fault::ReplacedNodeCounted);
-            node.silent_for.is_some() && !node.is_leaving && has_replica
-        };
-        let silent = listed.iter().filter(is_missed).count();
-        let nodes = silent + listed.iter().filter(|node| node.silent_for.is_none()).count();
-        if silent * 3 > nodes && !is_planted(Fault::RepairStorm) {
-            return Some(Obstacle::ManySilent { silent, nodes });
-        }
-        self.is_starting().then_some(Obstacle::Starting)
+        self.outage().or_else(|| self.is_starting().then_some(Obstacle::Starting))
     }
 
     pub(crate) fn is_healthy(&self, member: Member<'_>) -> bool {
@@ -269,8 +259,7 @@ impl<'a> View<'a> {
     pub(crate) fn start_move(&mut self, shard: usize, old: Member<'_>, to: usize, why: MoveReason) {
         self.assign(shard, old.node, to);
         let Shard { id, memory, leader, .. } = self.shards[shard];
-        self.nodes[leader].sends += 1;
-        self.nodes[to].receives += 1;
+        self.count_copy(leader, to);
         self.plan.actions.push(Action::Move {
             shard: id,
             members: memory.report.member_ids(),
@@ -313,10 +302,14 @@ impl<'a> View<'a> {
             let has_other_leader = |led: &ShardReport| {
                 self.planner.shards.get(&led.shard).is_some_and(|shard| shard.leader != *name)
             };
+            let machine = self.map.machine_of(name);
+            self.machines.push(Machine::default());
             self.nodes.push(Node {
                 name,
                 zone,
                 zone_number: zone.map(|zone| *self.zone_numbers.entry(zone).or_insert(index)),
+                machine: machine
+                    .map_or(index, |it| *self.machine_numbers.entry(it).or_insert(index)),
                 silent_for: self.planner.silent_for(self.now, name),
                 is_leaving: entry.is_some_and(|entry| entry.is_leaving),
                 is_cordoned: false,
@@ -326,7 +319,6 @@ impl<'a> View<'a> {
                     // A report from before a leader handed over cannot tell why it did.
                     report.declines_leadership || report.led.iter().any(has_other_leader)
                 }),
-                is_wanted: false,
                 is_splitting: false,
                 has_unlisted: false,
                 backoff: memory.map(|memory| memory.backoff).unwrap_or_default(),
@@ -335,8 +327,6 @@ impl<'a> View<'a> {
                 settled: Usage { bytes: usage.bytes - freeing, ..usage },
                 other_bytes: report.map_or(0.0, NodeReport::other_bytes) - freeing,
                 below_fair_part: 0.0,
-                receives: 0,
-                sends: 0,
             });
             index
         })
@@ -477,9 +467,8 @@ impl<'a> View<'a> {
         shard.is_busy |= !targets.is_empty();
         // A shard without a leader copies nothing, and must not block the repairs of others.
         if self.now.saturating_sub(*heard_at) <= DELAY_MAX {
-            self.nodes[shard.leader].sends += targets.len();
             for target in targets {
-                self.nodes[target].receives += 1;
+                self.count_copy(shard.leader, target);
             }
         }
     }

@@ -357,6 +357,12 @@ faults! {
         LimitStarves = "limit-starves",
     }
 
+    /// The faults that only the simulation of `nbd-placement` finds, with their names.
+    OF_PLANNER {
+        /// The brake for outages counts nodes, so one machine with many disks stops all repairs.
+        BrakeCountsDisks = "brake-counts-disks",
+    }
+
     /// The faults of splits, with their names.
     OF_SPLITS {
         /// A node adds a replica of a new shard while its parent still has the rows there.

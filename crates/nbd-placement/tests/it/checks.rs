@@ -1,11 +1,12 @@
 //! The safety rules, checked for each action against the true state of the model.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nbd_model::{MoveReason, ShardId};
-use nbd_placement::{Action, SplitReason};
+use nbd_placement::{Action, Obstacle, SplitReason};
 
-use crate::world::{GIB, Order, Shard, World, index, name};
+use crate::world::{GIB, Order, Shard, World, index};
 
 impl World {
     pub(crate) fn check(&self, action: &Action) {
@@ -30,9 +31,8 @@ impl World {
                     return assert!(self.is_lossy, "one move: wrong members in {action:?}");
                 }
                 let (from, to) = (index(from), index(to));
-                let shares_zone = |node: usize| self.nodes[node].zone == self.nodes[to].zone;
                 let mut staying = shard.nodes().into_iter().filter(|node| *node != from);
-                assert!(!staying.any(shares_zone), "zones: {action:?}");
+                assert!(staying.all(|node| self.are_apart(node, to)), "zones: {action:?}");
                 let is_silent_removal = *reason == MoveReason::Removal && is_silent;
                 self.check_space(*id, to, *reason == MoveReason::Repair || is_silent_removal);
                 if *reason == MoveReason::Repair {
@@ -64,9 +64,7 @@ impl World {
             }
             Action::Add { shard, to, .. } => {
                 let (nodes, to) = (self.check_quorums(*shard).nodes(), index(to));
-                let is_free =
-                    nodes.iter().all(|node| self.nodes[*node].zone != self.nodes[to].zone);
-                assert!(is_free, "zones: {action:?}");
+                assert!(nodes.iter().all(|node| self.are_apart(*node, to)), "zones: {action:?}");
                 self.check_space(*shard, to, true);
             }
             Action::Cancel { shard, .. } => self.check_majority(*shard),
@@ -77,6 +75,10 @@ impl World {
                 assert!(!self.shards.iter().any(is_used), "forgotten with a member: {node}");
             }
         }
+    }
+
+    fn are_apart(&self, a: usize, b: usize) -> bool {
+        self.nodes[a].zone != self.nodes[b].zone && self.nodes[a].machine != self.nodes[b].machine
     }
 
     /// How old the planner's knowledge may be.
@@ -161,13 +163,31 @@ impl World {
 
     fn check_quorums(&self, id: ShardId) -> &Shard {
         self.check_majority(id);
-        let is_silent = |n: &usize| self.nodes[*n].heard_at + Duration::from_secs(15) <= self.now;
-        let (silent, heard): (Vec<_>, Vec<_>) = self.listed().into_iter().partition(is_silent);
-        let is_missed =
-            |node: &_| self.map.has_replica_on(node) && !self.map.nodes[node].is_leaving;
-        let silent = silent.into_iter().map(name).filter(is_missed).count();
-        assert!(silent * 2 <= heard.len(), "dead nodes: {silent} are silent");
+        assert!(!self.is_outage(), "dead nodes: many machines are silent");
         &self.shards[id.0 as usize]
+    }
+
+    fn is_outage(&self) -> bool {
+        /// Each number of disks up to 16 divides this.
+        const WHOLE: usize = 720_720;
+        let mut machines = BTreeMap::new();
+        for (name, entry) in &self.map.nodes {
+            let node = &self.nodes[index(name)];
+            let is_silent = node.heard_at + Duration::from_secs(15) <= self.now;
+            if !is_silent || !entry.is_leaving && self.map.has_replica_on(name) {
+                let (silent, disks) = machines.entry(node.machine).or_insert((0, 0));
+                (*silent, *disks) = (*silent + usize::from(is_silent), *disks + 1);
+            }
+        }
+        let silent: usize = machines.values().map(|(silent, disks)| WHOLE / disks * silent).sum();
+        3 * silent > WHOLE * machines.len()
+    }
+
+    /// The rules for a plan as a whole.
+    pub(crate) fn check_plan(&self) {
+        let is_halted = |it: &Obstacle| matches!(it, Obstacle::ManySilent { .. });
+        let is_needless = self.plan.obstacles.iter().any(is_halted) && !self.is_outage();
+        assert!(!is_needless, "brake: at most a third of the machines are silent");
     }
 
     fn check_death(&self, shard: &Shard, number: usize) {
@@ -200,8 +220,13 @@ impl World {
             .filter_map(|shard| Some((Some(shard.leader?), index(&shard.running.as_ref()?.to))));
         let ordered = self.awaited().map(|(id, to)| (self.shards[id.0 as usize].leader, to));
         let copies: Vec<_> = running.chain(ordered).collect();
-        assert!(copies.iter().all(|(_, target)| *target != to), "node {to} receives two copies");
-        let sent = copies.iter().filter(|(sender, _)| *sender == shard.leader).count();
-        assert!(sent < 2, "node {:?} sends three copies", shard.leader);
+        let machine = |node: usize| self.nodes[node].machine;
+        let mut targets = copies.iter().map(|(_, target)| *target);
+        let is_busy =
+            targets.any(|it| it == to || machine(it) == machine(to) && self.nodes[it].is_up());
+        assert!(!is_busy, "the machine of node {to} receives two copies");
+        let sender = shard.leader.map(machine);
+        let sent = copies.iter().filter(|(other, _)| other.map(machine) == sender).count();
+        assert!(sent < 2, "machine {sender:?} sends three copies");
     }
 }

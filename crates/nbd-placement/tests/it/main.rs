@@ -4,6 +4,7 @@
 
 mod checks;
 mod healing;
+mod machines;
 mod rules;
 mod simulation;
 mod splits;

@@ -56,6 +56,7 @@ pub(crate) struct Order {
 
 #[derive(Default)]
 pub(crate) struct Node {
+    pub machine: usize,
     pub zone: usize,
     pub capacity: u64,
     pub other_bytes: u64,
@@ -147,13 +148,19 @@ impl World {
         }
     }
 
+    /// Adds a machine with one disk.
     pub(crate) fn join(&mut self, zone: usize, capacity: u64) -> usize {
+        self.add_disk(self.nodes.len(), zone, capacity)
+    }
+
+    pub(crate) fn add_disk(&mut self, machine: usize, zone: usize, capacity: u64) -> usize {
+        let grpc = format!("m{machine}:{}", self.nodes.len());
         let label = format!("z{zone}").parse().unwrap();
-        let entry = MapNode::new(0, ReplicaAddresses::default(), label);
+        let entry = MapNode::new(0, ReplicaAddresses { grpc, ..Default::default() }, label);
         self.map.nodes.insert(name(self.nodes.len()), entry);
         // A running planner learns of the node in the next step.
         let heard_at = if self.now.is_zero() { self.now } else { self.now + REPORT_INTERVAL };
-        self.nodes.push(Node { zone, capacity, heard_at, ..Node::default() });
+        self.nodes.push(Node { machine, zone, capacity, heard_at, ..Node::default() });
         self.nodes.len() - 1
     }
 
@@ -247,6 +254,7 @@ impl World {
         self.delete_replicas();
         self.send_reports();
         self.plan = self.planner.plan(self.now, &self.map);
+        self.check_plan();
         for action in self.plan.actions.clone() {
             self.check(&action);
             self.planner.started(self.now, &action);
