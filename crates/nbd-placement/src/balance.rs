@@ -31,7 +31,7 @@ struct Scale {
 type Replica<'a> = (usize, Member<'a>);
 
 impl<'a> View<'a> {
-    /// Gives each free machine at most one replica, from the most loaded node that has a suitable one.
+    /// Gives each free machine at most one replica, from the most loaded node with a suitable one.
     pub(crate) fn balance_data(&mut self) {
         let mut movable = vec![Vec::new(); self.nodes.len()];
         for (index, shard) in self.shards.iter().enumerate() {

@@ -28,22 +28,30 @@ impl View<'_> {
             }
         }
         missed.sort_by_key(|(shard, old, _)| (self.shards[*shard].margin(), !old.report.is_voter));
-        for (shard, old, verdict) in missed {
-            if !self.stays(&self.shards[shard], old) {
-                continue;
+        // A shard with a dead member can make room for another only once its own repair is planned.
+        for is_last_try in [false, true] {
+            for (shard, old, verdict) in std::mem::take(&mut missed) {
+                if !self.stays(&self.shards[shard], old) {
+                    continue;
+                }
+                let is_stuck = self.is_stuck(&self.shards[shard], old);
+                let reason = match is_stuck {
+                    _ if self.nodes[old.node].is_leaving => MoveReason::Removal,
+                    // The leader refuses to repair a member that it hears.
+                    true => MoveReason::Full,
+                    false => MoveReason::Repair,
+                };
+                // Nor does it let the successor of a voter that it hears take a well filled node.
+                let is_urgent = !(is_stuck && old.report.is_voter);
+                match verdict.and_then(|()| self.relocate(shard, old, reason, is_urgent)) {
+                    Ok(()) => {}
+                    Err(Blocker::NoSpace { .. }) if !is_last_try => {
+                        missed.push((shard, old, Ok(())));
+                    }
+                    Err(by) => self.plan.obstacles.push(self.blocked(shard, old.node, reason, by)),
+                }
             }
-            let is_stuck = self.is_stuck(&self.shards[shard], old);
-            let reason = match is_stuck {
-                _ if self.nodes[old.node].is_leaving => MoveReason::Removal,
-                // The leader refuses to repair a member that it hears.
-                true => MoveReason::Full,
-                false => MoveReason::Repair,
-            };
-            // Nor does it let the successor of a voter that it hears take a well filled node.
-            let is_urgent = !(is_stuck && old.report.is_voter);
-            if let Err(by) = verdict.and_then(|()| self.relocate(shard, old, reason, is_urgent)) {
-                self.plan.obstacles.push(self.blocked(shard, old.node, reason, by));
-            }
+            self.retry_rooms();
         }
     }
 
@@ -102,12 +110,13 @@ impl View<'_> {
             }
             if reason == MoveReason::Full {
                 // Any shard can relieve a node. The smallest one tells why none does.
+                let makes_room = |by: &Blocker| matches!(by, Blocker::MakingRoom { .. });
                 blocked.retain(|(_, from, by)| {
-                    self.is_full(*from) || matches!(by, Blocker::NodeBusy { .. })
+                    self.is_full(*from) || makes_room(by) || matches!(by, Blocker::NodeBusy { .. })
                 });
                 blocked.reverse();
                 blocked.sort_by_key(|(_, from, _)| *from);
-                blocked.dedup_by_key(|(_, from, _)| *from);
+                blocked.dedup_by(|(_, from, by), (_, kept, _)| from == kept && !makes_room(by));
             }
             for (shard, from, by) in blocked {
                 self.plan.obstacles.push(self.blocked(shard, from, reason, by));
@@ -143,25 +152,34 @@ impl View<'_> {
 
     /// Places all replicas of leaving nodes. Returns those that find no target, with their nodes.
     pub(crate) fn try_removals(mut self) -> Vec<(usize, Obstacle)> {
-        let mut blocked = Vec::new();
-        for shard in 0..self.shards.len() {
-            let mut leaving = self.shards[shard].homes.clone();
-            leaving.retain(|home| self.nodes[*home].is_leaving);
-            // One move can free the zone that another needs, so each gets a second try.
-            for is_last_try in [false, true] {
-                for from in std::mem::take(&mut leaving) {
-                    match self.choose_target(&self.shards[shard], Some(from), Fit::Resting, |_| 0) {
-                        Ok(to) => self.assign(shard, from, to),
-                        Err(by) if is_last_try => {
-                            blocked
-                                .push((from, self.blocked(shard, from, MoveReason::Removal, by)));
-                        }
-                        Err(_) => leaving.push(from),
-                    }
-                }
-            }
+        let mut leaving = Vec::new();
+        for (index, shard) in self.shards.iter().enumerate() {
+            let homes = shard.homes.iter().filter(|home| self.nodes[**home].is_leaving);
+            leaving.extend(homes.map(|home| (index, *home)));
         }
-        blocked
+        // One move can free the zone that another needs, or let its shard make room for another.
+        // So each gets a second try.
+        leaving.retain(|&(shard, from)| self.try_removal(shard, from).is_err());
+        self.retry_rooms();
+        let blocked = leaving.into_iter().filter_map(|(shard, from)| {
+            let by = self.try_removal(shard, from).err()?;
+            Some((from, self.blocked(shard, from, MoveReason::Removal, by)))
+        });
+        blocked.collect()
+    }
+
+    fn try_removal(&mut self, index: usize, from: usize) -> Result<(), Blocker> {
+        let shard = &self.shards[index];
+        let to = match self.choose_target(shard, Some(from), Fit::Resting, |_| 0) {
+            Ok(to) => to,
+            Err(by) => {
+                let room = self.find_room(&shard.clone(), Some(from), false, by)?;
+                room.evictions.iter().for_each(|it| self.assign(it.shard, room.node, it.to));
+                room.node
+            }
+        };
+        self.assign(index, from, to);
+        Ok(())
     }
 
     fn must_leave(&self, shard: &Shard<'_>, member: Member<'_>, reason: MoveReason) -> bool {
@@ -182,12 +200,12 @@ impl View<'_> {
     }
 
     /// Whether `member` is at neither end of a move.
-    fn stays(&self, shard: &Shard<'_>, member: Member<'_>) -> bool {
+    pub(crate) fn stays(&self, shard: &Shard<'_>, member: Member<'_>) -> bool {
         let mut moves = shard.memory.report.moves.iter();
         shard.homes.contains(&member.node) && moves.all(|m| m.to != *self.nodes[member.node].name)
     }
 
-    /// Starts the move of `old`, or keeps a place for it.
+    /// Starts the move of `old`, or keeps a place for it, or makes room.
     fn relocate(
         &mut self,
         index: usize,
@@ -199,11 +217,24 @@ impl View<'_> {
         if shard.is_busy {
             return Err(Blocker::ShardBusy);
         }
-        let to = if is_dead {
-            self.choose_urgently(shard, Some(old.node))?
+        let target = if is_dead {
+            self.choose_urgently(shard, Some(old.node))
         } else {
-            self.choose_target(shard, Some(old.node), Fit::Now, |_| 0)?
+            self.choose_target(shard, Some(old.node), Fit::Now, |_| 0)
         };
+        // A full node can give a smaller shard away instead.
+        let has_choice = reason == MoveReason::Full
+            && !self.is_stuck(shard, old)
+            && !self.nodes[old.node].is_outgrown_by(shard.bytes);
+        let (to, room) = match target {
+            Ok(to) => (to, None),
+            Err(by) if has_choice => return Err(by),
+            Err(by) => {
+                let room = self.find_room(&shard.clone(), Some(old.node), is_dead, by)?;
+                (room.node, Some(room))
+            }
+        };
+        let shard = &self.shards[index];
         // A replica on a full or failing disk may never catch up, and its move does not need it.
         let may_lag = self.nodes[old.node].silent_for.is_none().then_some(old.report.replica);
         let is_weak = |m: &&Member<'_>| {
@@ -213,6 +244,9 @@ impl View<'_> {
         };
         if !is_dead && let Some(weak) = shard.members.iter().find(is_weak) {
             return Err(Blocker::Degraded { node: self.name(weak.node) });
+        }
+        if let Some(room) = room {
+            return Err(self.make_room(index, Some(old), room));
         }
         let turn = self.take_turn(shard.leader, to, is_dead);
         match turn {

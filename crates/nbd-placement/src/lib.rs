@@ -17,6 +17,7 @@ mod plan;
 mod planner;
 mod refill;
 mod report;
+mod room;
 mod split;
 mod targets;
 mod view;

@@ -47,6 +47,9 @@ pub(crate) const PLAN_TRANSFERS_MAX: usize = 16;
 /// A machine sends this many copies at once, which leaves bandwidth for its clients.
 pub(crate) const SENDS_MAX: usize = 2;
 
+/// A search for room compares this many nodes, because each costs a search for several targets.
+pub(crate) const ROOM_CHOICES_MAX: usize = 8;
+
 /// A larger difference of fill, in points, is worth a copy.
 pub(crate) const FILL_GAP_MAX: f64 = 10.0;
 

@@ -69,6 +69,8 @@ pub enum Blocker {
     KeptReplica { node: NodeName },
     #[error("the machine of node {node} is busy with other copies: wait for them")]
     NodeBusy { node: NodeName },
+    #[error("node {node} first makes room for it, by giving other replicas away: wait for that")]
+    MakingRoom { node: NodeName },
     #[error("another change of the shard comes first: wait for it")]
     ShardBusy,
     #[error("its replica on node {node} is silent or lags: start that node, or wait")]
@@ -107,7 +109,9 @@ impl Obstacle {
                 Blocker::Resting { .. } => ObstacleKind::TargetRests,
                 Blocker::KeptReplica { .. } => ObstacleKind::KeptReplica,
                 Blocker::OldReplica { .. } => ObstacleKind::OldReplica,
-                Blocker::NodeBusy { .. } | Blocker::ShardBusy => ObstacleKind::Busy,
+                Blocker::NodeBusy { .. } | Blocker::MakingRoom { .. } | Blocker::ShardBusy => {
+                    ObstacleKind::Busy
+                }
                 Blocker::Degraded { .. } => ObstacleKind::Degraded,
                 Blocker::MayReturn { .. } => ObstacleKind::MayReturn,
                 Blocker::Disputed { .. } => ObstacleKind::Disputed,
@@ -140,13 +144,14 @@ impl Obstacle {
     /// False if waiting is enough.
     #[must_use]
     pub const fn needs_operator(&self) -> bool {
-        use Blocker::{Degraded, MayReturn, NodeBusy, OldReplica, ShardBusy};
+        use Blocker::{Degraded, MakingRoom, MayReturn, NodeBusy, OldReplica, ShardBusy};
         match self {
             Self::Starting | Self::NewShard { .. } => false,
             Self::Blocked { by, .. } | Self::FewVoters { by, .. } => !matches!(
                 by,
                 OldReplica { .. }
                     | NodeBusy { .. }
+                    | MakingRoom { .. }
                     | ShardBusy
                     | Degraded { .. }
                     | MayReturn { .. }

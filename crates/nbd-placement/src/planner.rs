@@ -12,6 +12,7 @@ use crate::memory::{Backoff, NodeMemory, ShardMemory, SplitOrder, Transfer};
 use crate::obstacle::Obstacle;
 use crate::plan::{Action, CancelReason, Plan};
 use crate::report::{NodeReport, ShardReport};
+use crate::room::Reservations;
 use crate::view::View;
 
 /// Each new leader of shard 0 makes a new planner, so that all waits begin again.
@@ -20,6 +21,7 @@ pub struct Planner {
     pub(crate) started_at: Duration,
     pub(crate) nodes: BTreeMap<NodeName, NodeMemory>,
     pub(crate) shards: BTreeMap<ShardId, ShardMemory>,
+    pub(crate) reservations: Reservations,
     /// When the planner learned of each shard of the map that has not reported yet.
     listed_at: BTreeMap<ShardId, Duration>,
     /// When too many nodes were last silent. They return one by one, so the waits begin again.
@@ -36,6 +38,7 @@ impl Planner {
             started_at: now,
             nodes: BTreeMap::new(),
             shards: BTreeMap::new(),
+            reservations: Reservations::new(),
             listed_at: BTreeMap::new(),
             outage_at: now,
             idle_at: now,
@@ -74,14 +77,17 @@ impl Planner {
         view.review_moves();
         let halt = view.halt();
         let is_outage = matches!(halt, Some(Obstacle::ManySilent { .. }));
+        view.resume_reservations(true);
         if halt.is_none() {
             view.repair(|_| true);
             view.refill();
+            view.resume_reservations(false);
             view.evacuate(&[MoveReason::Zone, MoveReason::Removal, MoveReason::Full]);
             view.split();
             view.balance_data();
         } else if is_outage {
             view.repair(|node| node.is_leaving);
+            view.resume_reservations(false);
             view.evacuate(&[MoveReason::Removal]);
         }
         let Plan { actions, running, splitting, .. } = &view.plan;
@@ -91,7 +97,9 @@ impl Planner {
             view.balance_leaders();
         }
         view.forget_nodes();
+        let reservations = view.lasting_reservations(halt.is_some());
         let plan = view.finish(halt);
+        self.reservations = reservations;
         if is_outage {
             self.outage_at = now;
         }
@@ -190,19 +198,33 @@ impl Planner {
         map: &ClusterMap,
         node: &NodeName,
     ) -> Result<(), Obstacle> {
+        self.check_removal_of(now, map, std::slice::from_ref(node))
+    }
+
+    /// Like [`Self::check_removal`], for several nodes that leave together.
+    pub fn check_removal_of(
+        &self,
+        now: Duration,
+        map: &ClusterMap,
+        nodes: &[NodeName],
+    ) -> Result<(), Obstacle> {
         let mut view = View::new(self, now, map);
         if view.is_starting() {
             return Err(Obstacle::Starting);
         }
-        let Some(index) = view.index_of(node) else { return Ok(()) };
+        let indexes: Vec<_> = nodes.iter().filter_map(|node| view.index_of(node)).collect();
+        if indexes.is_empty() {
+            return Ok(());
+        }
         let is_unknown = |shard| !self.shards.contains_key(shard);
-        let unknown = map.shards.iter().find(|(id, nodes)| is_unknown(*id) && nodes.contains(node));
+        let is_hit = |homes: &[NodeName]| homes.iter().any(|home| nodes.contains(home));
+        let unknown = map.shards.iter().find(|(id, homes)| is_unknown(*id) && is_hit(homes));
         if let Some((&shard, _)) = unknown {
             return Err(self.unreported(now, shard));
         }
-        view.nodes[index].is_leaving = true;
+        indexes.iter().for_each(|index| view.nodes[*index].is_leaving = true);
         let mut blocked = view.try_removals();
-        let own = blocked.iter().position(|(from, _)| *from == index);
+        let own = blocked.iter().position(|(from, _)| indexes.contains(from));
         // Another removal that is blocked anyway is no reason to refuse this one.
         let first = own.unwrap_or_else(|| View::new(self, now, map).try_removals().len());
         if first >= blocked.len() {

@@ -1,6 +1,6 @@
 //! Which nodes may take a replica, and which of them is best.
 
-use nbd_model::cluster_map::{FILL_PERCENT_MAX, NODE_REPLICAS_MAX, spare_bytes_min};
+use nbd_model::cluster_map::{FILL_PERCENT_MAX, NODE_REPLICAS_MAX};
 use nbd_model::{ClusterMap, NodeName};
 use nbd_planted::{Fault, is_planted};
 
@@ -28,6 +28,8 @@ pub(crate) enum Fit {
     NoSpace,
     /// The replica fits now, but only a missing copy is worth such a full disk.
     Tight,
+    /// The replica fits, but the node makes room for another.
+    Reserved,
     Resting,
     AfterDeletion,
     Now,
@@ -45,6 +47,7 @@ impl View<'_> {
             peak = Usage { bytes: peak.bytes - shard.bytes, replicas: peak.replicas - 1 };
         }
         let must_delete = shard.holders.contains(&to) || peak.replicas >= NODE_REPLICAS_MAX;
+        let is_reserved = node.reserved_for.is_some_and(|other| other != shard.id);
         if node.is_leaving || shard.homes.contains(&to) || !self.has_free_zone(shard, from, to) {
             Fit::Never
         } else if !node.is_open() {
@@ -54,9 +57,11 @@ impl View<'_> {
         } else if node.settled.replicas >= NODE_REPLICAS_MAX {
             Fit::ReplicaLimit
         } else if !has_space(node.settled) {
-            let capacity = self.planner.node(node.name).map_or(0, |it| it.capacity_bytes);
-            let fits = peak.bytes + shard.bytes + spare_bytes_min(capacity) as f64 <= node.capacity;
-            if fits && !node.is_resting && !must_delete { Fit::Tight } else { Fit::NoSpace }
+            let fits = peak.bytes + shard.bytes + node.spare_bytes <= node.capacity;
+            let is_free = !node.is_resting && !must_delete && !is_reserved;
+            if fits && is_free { Fit::Tight } else { Fit::NoSpace }
+        } else if is_reserved {
+            Fit::Reserved
         } else if node.is_resting {
             Fit::Resting
         } else if must_delete || !has_space(peak) {
@@ -84,7 +89,9 @@ impl View<'_> {
     ) -> Result<usize, Blocker> {
         let choose = |needed| self.choose_target(shard, from, needed, |to| self.repair_delay(to));
         match choose(Fit::Now) {
-            Err(Blocker::NoSpace { .. } | Blocker::Resting { .. }) => choose(Fit::Tight),
+            Err(Blocker::NoSpace { .. } | Blocker::NodeBusy { .. } | Blocker::Resting { .. }) => {
+                choose(Fit::Tight)
+            }
             chosen => chosen,
         }
     }
@@ -137,6 +144,7 @@ impl View<'_> {
             (Fit::ReplicaLimit, Some(zone)) => Blocker::ReplicaLimit { zone },
             (Fit::NoSpace | Fit::Tight, Some(zone)) => Blocker::NoSpace { bytes, zone },
             (Fit::KeptReplica, _) => Blocker::KeptReplica { node },
+            (Fit::Reserved, _) => Blocker::NodeBusy { node },
             (Fit::Resting, _) => Blocker::Resting { node },
             (Fit::AfterDeletion | Fit::Now, _) => Blocker::OldReplica { node },
         }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use nbd_model::cluster_map::REPLACE_CORDONED_AFTER;
+use nbd_model::cluster_map::{FILL_PERCENT_MAX, REPLACE_CORDONED_AFTER, spare_bytes_min};
 use nbd_model::{ClusterMap, MoveReason, NodeName, ReplicaId, ShardId, ShardOrigin, Zone};
 
 use crate::cancel::Preemptible;
@@ -17,6 +17,7 @@ use crate::obstacle::{Blocker, Obstacle};
 use crate::plan::{Action, Plan, RunningMove, RunningSplit};
 use crate::planner::Planner;
 use crate::report::{MemberReport, NodeReport, ShardReport};
+use crate::room::Reservations;
 
 pub(crate) struct View<'a> {
     pub planner: &'a Planner,
@@ -29,6 +30,7 @@ pub(crate) struct View<'a> {
     /// The shards that have been reported, the largest first, because these fit on fewer nodes.
     pub shards: Vec<Shard<'a>>,
     pub preemptible: Vec<Preemptible>,
+    pub reservations: Reservations,
     pub plan: Plan,
     zone_numbers: BTreeMap<&'a Zone, usize>,
     machine_numbers: BTreeMap<&'a str, usize>,
@@ -48,6 +50,12 @@ pub(crate) struct Node<'a> {
     pub is_resting: bool,
     pub is_disk_hung: bool,
     pub declines_leadership: bool,
+    /// The shard for which the node makes room. It takes no other.
+    pub reserved_for: Option<ShardId>,
+    /// This plan gives the node a replica, now or later.
+    pub is_chosen: bool,
+    /// The most that can leave the node, as far as a search for room has found out.
+    pub movable_bytes: f64,
     /// A split is running or planned on the node.
     pub is_splitting: bool,
     /// The node reports a shard that the map lacks. Any of its other shards may be the parent.
@@ -55,6 +63,8 @@ pub(crate) struct Node<'a> {
     pub backoff: Backoff,
     /// 0 until the node has reported.
     pub capacity: f64,
+    /// The space that even a missing copy leaves free.
+    pub spare_bytes: f64,
     /// The usage when all copies have arrived, and before any replica is deleted.
     pub peak: Usage,
     /// The usage when the old replicas are deleted too.
@@ -126,6 +136,7 @@ impl<'a> View<'a> {
             machines: Vec::new(),
             shards: Vec::new(),
             preemptible: Vec::new(),
+            reservations: Reservations::new(),
             plan: Plan::default(),
             zone_numbers: BTreeMap::new(),
             machine_numbers: BTreeMap::new(),
@@ -254,6 +265,7 @@ impl<'a> View<'a> {
             self.nodes[to].peak.add(shard.bytes);
         }
         self.nodes[to].settled.add(shard.bytes);
+        self.nodes[to].is_chosen = true;
     }
 
     pub(crate) fn start_move(&mut self, shard: usize, old: Member<'_>, to: usize, why: MoveReason) {
@@ -319,10 +331,14 @@ impl<'a> View<'a> {
                     // A report from before a leader handed over cannot tell why it did.
                     report.declines_leadership || report.led.iter().any(has_other_leader)
                 }),
+                reserved_for: None,
+                is_chosen: false,
+                movable_bytes: f64::INFINITY,
                 is_splitting: false,
                 has_unlisted: false,
                 backoff: memory.map(|memory| memory.backoff).unwrap_or_default(),
                 capacity: capacity as f64,
+                spare_bytes: spare_bytes_min(capacity) as f64,
                 peak: usage,
                 settled: Usage { bytes: usage.bytes - freeing, ..usage },
                 other_bytes: report.map_or(0.0, NodeReport::other_bytes) - freeing,
@@ -498,6 +514,11 @@ impl Node<'_> {
         self.settled.bytes - self.other_bytes
     }
 
+    /// Whether a replica of `bytes` keeps the node full, whichever others leave.
+    pub(crate) fn is_outgrown_by(&self, bytes: f64) -> bool {
+        self.points(self.other_bytes + bytes) > FILL_PERCENT_MAX as f64
+    }
+
     pub(crate) fn fill(&self) -> f64 {
         self.points(self.settled.bytes)
     }
@@ -510,7 +531,7 @@ impl Node<'_> {
 }
 
 impl Usage {
-    fn add(&mut self, bytes: f64) {
+    pub(crate) fn add(&mut self, bytes: f64) {
         self.bytes += bytes;
         self.replicas += 1;
     }

@@ -361,6 +361,8 @@ faults! {
     OF_PLANNER {
         /// The brake for outages counts nodes, so one machine with many disks stops all repairs.
         BrakeCountsDisks = "brake-counts-disks",
+        /// Replicas leave a node to make room, but nothing keeps others from taking that room.
+        RoomRefilled = "room-refilled",
     }
 
     /// The faults of splits, with their names.

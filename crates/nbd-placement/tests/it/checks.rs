@@ -4,9 +4,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nbd_model::{MoveReason, ShardId};
-use nbd_placement::{Action, Obstacle, SplitReason};
+use nbd_placement::{Action, Blocker, Obstacle, Plan, SplitReason};
 
-use crate::world::{GIB, Order, Shard, World, index};
+use crate::world::{GIB, Order, Shard, World, index, name};
+
+/// The shards for which `plan` makes room, each with its node.
+pub(crate) fn rooms(plan: &Plan) -> impl Iterator<Item = (ShardId, usize)> {
+    plan.obstacles.iter().filter_map(|obstacle| match obstacle {
+        Obstacle::Blocked { shard, by: Blocker::MakingRoom { node }, .. }
+        | Obstacle::FewVoters { shard, by: Blocker::MakingRoom { node }, .. } => {
+            Some((*shard, index(node)))
+        }
+        _ => None,
+    })
+}
 
 impl World {
     pub(crate) fn check(&self, action: &Action) {
@@ -187,7 +198,28 @@ impl World {
     pub(crate) fn check_plan(&self) {
         let is_halted = |it: &Obstacle| matches!(it, Obstacle::ManySilent { .. });
         let is_needless = self.plan.obstacles.iter().any(is_halted) && !self.is_outage();
-        assert!(!is_needless, "brake: at most a third of the machines are silent");
+        assert!(!is_needless, "brake: few machines are silent at {:?}", self.now);
+
+        let rooms: Vec<_> = rooms(&self.plan).collect();
+        for (number, &(shard, node)) in rooms.iter().enumerate() {
+            let is_shared = rooms[..number].iter().any(|it| it.0 == shard || it.1 == node);
+            assert!(!is_shared, "room: shard {shard} or node {node} has two reservations");
+            let fills = |action: &&Action| match action {
+                Action::Move { to, .. } | Action::Add { to, .. } => index(to) == node,
+                _ => false,
+            };
+            assert_eq!(self.plan.actions.iter().find(fills), None, "room: kept for shard {shard}");
+        }
+        let is_whole = |id: ShardId| {
+            let members = &self.shards[id.0 as usize].members;
+            let is_at_ease = |node: usize| {
+                let state = &self.nodes[node];
+                state.is_up() && state.fill() <= 85.0 && !self.map.nodes[&name(node)].is_leaving
+            };
+            members.len() >= 3 && members.iter().all(|it| it.is_voter && is_at_ease(it.node))
+        };
+        let needless = rooms.iter().find(|(shard, _)| !self.is_lossy && is_whole(*shard));
+        assert_eq!(needless, None, "room: the shard needs no other node");
     }
 
     fn check_death(&self, shard: &Shard, number: usize) {

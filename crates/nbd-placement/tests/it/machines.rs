@@ -1,7 +1,7 @@
 //! The rules that count machines, in small clusters with several disks in a machine.
 
 use crate::rules::{NOTHING, obstacles, run};
-use crate::world::{GIB, World};
+use crate::world::{GIB, World, name};
 
 /// One node of 1,000 GiB for each entry of `machines`, and shards of 10 GiB. A machine is a zone.
 pub(crate) fn disks(machines: &[usize], shards: &[[usize; 3]]) -> World {
@@ -85,4 +85,18 @@ fn two_zones_on_one_machine_count_as_one() {
     world.start(2);
     world.add_shard(&[1, 0, second], 10 * GIB);
     assert_eq!(run(&mut world, 60), ["zone 1 n0>n2"]);
+}
+
+#[test]
+fn the_disks_of_a_leaving_machine_are_no_targets_for_each_other() {
+    let mut world = disks(&[0, 1, 2, 2], &[[0, 1, 2]]);
+    let check = |world: &mut World, nodes: &[usize]| {
+        world.run(20);
+        let nodes: Vec<_> = nodes.iter().copied().map(name).collect();
+        world.planner.check_removal_of(world.now, &world.map, &nodes).map_err(|it| it.kind())
+    };
+    assert_eq!([2, 3].map(|node| check(&mut world, &[node])), [Ok(()); 2]);
+    assert_eq!(check(&mut world, &[3, 2]), Err("no_zone"));
+    world.add_disk(3, 3, 1000 * GIB);
+    assert_eq!(check(&mut world, &[3, 2, 99]), Ok(()));
 }

@@ -3,8 +3,10 @@
 #![allow(clippy::unwrap_used)]
 
 mod checks;
+mod disk_simulation;
 mod healing;
 mod machines;
+mod room;
 mod rules;
 mod simulation;
 mod splits;

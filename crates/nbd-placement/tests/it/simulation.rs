@@ -374,7 +374,7 @@ fn simulate(seed: u64, chaos_steps: usize) -> Figures {
     simulation.figures
 }
 
-fn seeds(default: Range<u64>) -> Range<u64> {
+pub(crate) fn seeds(default: Range<u64>) -> Range<u64> {
     let Ok(text) = std::env::var("CINDERBLOCK_SEED") else { return default };
     let number = |text: &str| text.parse::<u64>().expect("a seed, or a range such as 0..200");
     match text.split_once("..") {

@@ -217,6 +217,10 @@ impl World {
         self.map.nodes.keys().map(index).collect()
     }
 
+    pub(crate) fn disks(&self, machine: usize) -> Vec<usize> {
+        self.listed().into_iter().filter(|node| self.nodes[*node].machine == machine).collect()
+    }
+
     pub(crate) fn leaderships(&self, node: usize) -> usize {
         self.shards.iter().filter(|shard| shard.leader == Some(node)).count()
     }
