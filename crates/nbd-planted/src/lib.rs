@@ -173,6 +173,14 @@ faults! {
         RevocationForgotten = "revocation-forgotten",
         /// A node ends for a restart without checking the majorities of its shards.
         RestartUnchecked = "restart-unchecked",
+        /// A new zone applies to one node, and not to the other nodes of its machine.
+        ZonePerDisk = "zone-per-disk",
+        /// The removal of one disk revokes all certificates of its machine.
+        DiskRevokesMachine = "disk-revokes-machine",
+        /// The name of a machine means only the node of its first disk.
+        FirstDiskChecked = "first-disk-checked",
+        /// A restart skips the nodes of further disks.
+        DiskNotRestarted = "disk-not-restarted",
     }
 
     /// The faults that the tests of TLS connections find, with their names.

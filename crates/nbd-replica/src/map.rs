@@ -5,6 +5,7 @@
 //! - [`editor`]: changes the map at the leader of shard 0, which [`leader_call`] finds.
 //! - [`census`]: asks all shards for their members.
 //! - [`service`]: the gRPC service `Map`. [`admission`] decides which nodes may register.
+//! - [`zones`]: one zone for all nodes of a machine.
 //! - [`registration`]: keeps this node's own entry current.
 //! - [`controls`]: the running control APIs and their leases.
 //! - [`restart`]: restarts one machine at a time.
@@ -24,6 +25,7 @@ pub(crate) mod restart;
 pub(crate) mod service;
 pub(crate) mod start;
 pub(crate) mod upkeep;
+pub(crate) mod zones;
 
 use nbd_model::FormatLevel;
 use nbd_rpc::conflicting;

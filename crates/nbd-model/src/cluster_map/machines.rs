@@ -38,6 +38,12 @@ impl<'a> DiskName<'a> {
         Some(Self { number, machine })
     }
 
+    /// `node` without the prefix of a disk.
+    #[must_use]
+    pub fn strip(node: &str) -> &str {
+        DiskName::parse(node).map_or(node, |disk| disk.machine)
+    }
+
     /// The name of the disk's node.
     #[must_use]
     pub fn node(self) -> String {
@@ -56,11 +62,7 @@ impl fmt::Display for DiskName<'_> {
 /// Machines on loopback are a trial. They differ by their names, without `diskN.`.
 #[must_use]
 pub fn machine_of<'a>(node: &'a str, grpc: &'a str) -> &'a str {
-    if is_loopback(grpc) {
-        DiskName::parse(node).map_or(node, |disk| disk.machine)
-    } else {
-        host_of(grpc)
-    }
+    if is_loopback(grpc) { DiskName::strip(node) } else { host_of(grpc) }
 }
 
 impl ClusterMap {

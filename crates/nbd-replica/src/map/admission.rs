@@ -1,10 +1,12 @@
 //! Decides whether a node may register, and what the map then says about it. Pure: no I/O.
 
-use nbd_model::cluster_map::{NODES_MAX, default_zone, is_loopback};
+use nbd_model::cluster_map::{NODES_MAX, is_loopback};
 use nbd_model::{ClusterMap, MapNode, NodeFlags, NodeName, ReplicaAddresses, ReplicaRegistration};
 use nbd_rpc::conflicting;
 use nbd_rpc::v1::Conflict;
 use tonic::Status;
+
+use super::zones::zone_for;
 
 /// Why a node may not register. Each message ends with the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -72,15 +74,10 @@ pub(super) fn entry_for(
             check_addresses(map, addresses)?;
         }
     }
-    let flagged = flags.zone.clone().filter(|_| old.is_none_or(|old| old.flags.zone != flags.zone));
-    let is_chosen = |old: &&MapNode| {
-        flags.zone.is_some() || old.zone != default_zone(node, &old.addresses.grpc)
-    };
-    let zone = flagged.or_else(|| old.filter(is_chosen).map(|old| old.zone.clone()));
     Ok(MapNode {
         directory: *directory,
         addresses: addresses.clone(),
-        zone: zone.unwrap_or_else(|| default_zone(node, &addresses.grpc)),
+        zone: zone_for(map, node, &addresses.grpc, flags),
         is_leaving: old.is_some_and(|old| old.is_leaving),
         flags: flags.clone(),
     })

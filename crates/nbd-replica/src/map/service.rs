@@ -28,7 +28,7 @@ use super::census::Census;
 use super::controls::Controls;
 use super::editor::not_leader;
 use super::restart::orders;
-use super::{MapEditor, forward_to_leader, no_map};
+use super::{MapEditor, forward_to_leader, no_map, zones};
 use crate::members::formation::registration_from_wire;
 
 /// A shorter time would make each election look like a dead node.
@@ -172,7 +172,8 @@ impl Map for MapService {
             if map.nodes.get(&new.node).is_some_and(|now| Some(now) != old) {
                 return Err(Status::unavailable("the node's entry has changed meanwhile"));
             }
-            map.nodes.insert(new.node.clone(), entry_for(map, &new, &flags)?);
+            let entry = entry_for(map, &new, &flags)?;
+            zones::insert(map, &new.node, entry);
             if let Some(file) = file {
                 map.policy = file.policy();
             }
@@ -337,11 +338,7 @@ impl Map for MapService {
         let (node, zone) = (node_name(&message.node)?, parse_zone(&message.zone)?);
         forward_to_leader!(self.editor, MapClient::set_node, message);
         let unknown = || Status::not_found(format!("the cluster has no node {node}"));
-        let changed = self.change(false, |map| {
-            map.nodes.get_mut(&node).ok_or_else(unknown)?.zone = zone;
-            Ok(())
-        });
-        changed.await
+        self.change(false, |map| zones::set(map, &node, &zone).ok_or_else(unknown)).await
     }
 }
 
