@@ -5,7 +5,7 @@
 //! each change must also cope with a record that has it already.
 //!
 //! - `invitations`, `enrolment`: who may join, and the join.
-//! - `machines`: the four holders of a machine.
+//! - `machines`, `disks`: the holders of a machine, and those of its further disks.
 //! - `tokens`, `certificates`: bearer tokens; renewal and revocation.
 //! - `reissue`: the return of a client whose certificate has expired.
 //! - `revoked_names`: the revocation of certificates that the record lacks.
@@ -19,6 +19,7 @@
 mod bundle;
 mod certificates;
 mod copy;
+mod disks;
 mod enrolment;
 mod forgetting;
 mod invitations;

@@ -11,7 +11,7 @@ use crate::files::{self, Content};
 use crate::limits::SHARED_BYTES_MAX;
 use crate::record::{Holder, Record};
 use crate::signer::{self, Signer};
-use crate::{Authority, Digest, Error};
+use crate::{Authority, Digest, Error, Role};
 
 impl Authority {
     /// Whether a cluster holds the record, so that this one is a copy.
@@ -104,19 +104,18 @@ impl Authority {
     }
 
     pub(crate) fn directory_of(&self, holder: &Holder) -> PathBuf {
-        self.directory(
-            holder.machine().map_or(&holder.name, |it| machine_directory(holder.role, it)),
-        )
+        let name = &holder.name;
+        self.directory(holder.machine().map_or(name, |_| machine_directory(holder.role, name)))
     }
 
     /// Whether the TLS directory of `holder` is beside this CA. All machines use the same names.
     pub(crate) fn is_here(&self, record: &Record, holder: &Holder) -> bool {
         match holder.machine() {
             _ if record.shared.is_none() => true,
-            Some(machine) => [machine, ROOT].iter().all(|name| self.directory(name).exists()),
-            None => {
-                self.stored_certificate(holder).is_some_and(|it| it.identity.name == holder.name)
+            Some(machine) if holder.role != Role::Node || holder.name == machine => {
+                [machine, ROOT].iter().all(|name| self.directory(name).exists())
             }
+            _ => self.stored_certificate(holder).is_some_and(|it| it.identity.name == holder.name),
         }
     }
 

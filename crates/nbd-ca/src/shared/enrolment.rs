@@ -82,7 +82,8 @@ impl AccessRecord {
         };
         if let Some(index) = self.0.find(name).ok().filter(is_reusable) {
             let holder = &self.0.holders[index];
-            if !holder.is_revoked() && (!invited.replace || is_part_of_machine(holder)) {
+            let is_used = !holder.is_revoked() || self.machines().contains(&holder.name);
+            if is_used && (!invited.replace || is_part_of_machine(holder)) {
                 let (name, kind) = (name.to_owned(), invited.kind.as_str());
                 let way = match (role, &invited.name) {
                     (Role::Node, None) => " with --node NAME",
@@ -145,7 +146,7 @@ impl AccessRecord {
         wanted.into_iter().zip(keys).map(find).collect()
     }
 
-    fn certify(
+    pub(super) fn certify(
         &mut self,
         ca: &Authority,
         holders: &[usize],
@@ -161,7 +162,7 @@ impl AccessRecord {
     }
 
     /// The record keeps no certificate's text. The same serial number keeps it from growing.
-    fn sign_again(
+    pub(super) fn sign_again(
         &mut self,
         ca: &Authority,
         holders: &[usize],

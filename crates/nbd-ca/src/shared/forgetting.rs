@@ -90,7 +90,9 @@ impl AccessRecord {
     /// Drops what nobody can use any more.
     pub fn prune(&mut self) {
         let (horizon, revoked) = (Horizon::of(&self.0), self.0.revoked_count());
-        self.0.holders.retain(|holder| !horizon.forgets_holder(holder));
+        // Commands find a machine by the holder of its first disk, also after that disk has left.
+        let machines = self.machines();
+        self.0.holders.retain(|it| !horizon.forgets_holder(it) || machines.contains(&it.name));
         for holder in &mut self.0.holders {
             let newest = holder.certificates.pop();
             holder.certificates.retain(|issued| !horizon.forgets(issued));

@@ -1,6 +1,10 @@
-//! A machine has four holders: `NAME`, `lb.NAME`, `control.NAME` and `root.NAME`.
+//! A machine has four holders: `NAME`, `lb.NAME`, `control.NAME` and `root.NAME`. Each further disk
+//! adds one. `NAME` is that of the first disk, so it can be revoked while the machine stays.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_api::enrolment::NewMachine;
+use nbd_planted::{Fault, is_planted};
 
 use super::AccessRecord;
 use crate::names::{self, invalid};
@@ -65,7 +69,16 @@ impl AccessRecord {
     /// The machines that `init` or `join` has set up, and that are not revoked.
     #[must_use]
     pub fn machines(&self) -> Vec<String> {
-        self.valid(Role::Node).filter_map(Holder::machine).map(str::to_owned).collect()
+        let mut seen = BTreeSet::new();
+        let machines = self.valid(Role::Node).filter_map(Holder::machine);
+        machines.filter(|machine| seen.insert(*machine)).map(str::to_owned).collect()
+    }
+
+    /// The machine of each node that `init`, `join` or `disk add` has set up, also of revoked ones.
+    #[must_use]
+    pub fn machines_of_nodes(&self) -> BTreeMap<String, String> {
+        let nodes = self.0.holders.iter().filter(|holder| holder.role == Role::Node);
+        nodes.filter_map(|it| Some((it.name.clone(), it.machine()?.to_owned()))).collect()
     }
 
     /// The name of each such machine, with the address of its control API.
@@ -93,24 +106,40 @@ impl AccessRecord {
     /// Revokes the nodes that have left since the last call, and returns their names. Each item is
     /// a removed node's name, its data directory, and whether that name is still out of the map.
     ///
+    /// A machine is revoked once it has none of the `remaining` nodes.
+    ///
     /// A successor gets its certificates before it enters the map, so a removal counts only once.
     pub fn note_removals<'a>(
         &mut self,
         removed: impl Iterator<Item = (&'a str, u128, bool)>,
+        remaining: &[&str],
     ) -> Vec<String> {
         let (known, mut revoked) = (std::mem::take(&mut self.shared_mut().removals), Vec::new());
         for (name, directory, is_out) in removed {
             let mark = format!("{directory:x}");
             if is_out
                 && !known.contains(&mark)
-                && self.0.holders.iter().any(|it| it.role == Role::Node && it.name == name)
+                && let Ok(index) = self.0.find(name)
+                && self.0.holders[index].role == Role::Node
             {
-                self.revoke_name(name);
+                self.revoke_removed(index, remaining);
                 revoked.push(name.to_owned());
             }
             self.shared_mut().removals.push(mark);
         }
         revoked
+    }
+
+    fn revoke_removed(&mut self, node: usize, remaining: &[&str]) {
+        let holder = &self.0.holders[node];
+        let machine = holder.machine().unwrap_or(&holder.name).to_owned();
+        let mut parts = self.0.holders.iter().filter(|it| it.machine() == Some(&machine));
+        let stays = parts.any(|it| it.role == Role::Node && remaining.contains(&it.name.as_str()));
+        if stays && !is_planted(Fault::DiskRevokesMachine) {
+            self.revoke_certificates(node, |_| true);
+        } else {
+            self.revoke_name(&machine);
+        }
     }
 
     pub(super) fn valid(&self, role: Role) -> impl Iterator<Item = &Holder> {

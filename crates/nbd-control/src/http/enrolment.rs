@@ -9,7 +9,8 @@ use nbd_api::{ProblemType, Timestamp};
 use nbd_ca::AccessRecord;
 use nbd_health::cluster::map::MAP_SHARD;
 use nbd_health::overview::Overview;
-use nbd_model::{ClusterMap, EventKind};
+use nbd_model::cluster_map::DiskName;
+use nbd_model::{ClusterMap, EventKind, NodeName};
 use nbd_rpc::v1::Event;
 use nbd_service::http::Encrypted;
 use nbd_service::workers::run_blocking;
@@ -112,10 +113,11 @@ pub(super) async fn enrol(
 
 /// Returns the answer, and whether the request is no repeat. `level` is that of the cluster.
 async fn commit(api: &Api, request: Enrol, level: u32) -> Result<(Enrolled, bool), ErrorResponse> {
+    let config = api.cluster.config();
     let replaces = request
         .machine
         .as_ref()
-        .is_some_and(|it| api.cluster.configured_address(&it.name).is_some());
+        .is_some_and(|it| config.nodes().iter().any(|node| is_disk_of(&node.name, it)));
     let overview = if replaces {
         Overview::of_all(&api.cluster, api.list_deadline()).await
     } else {
@@ -146,10 +148,14 @@ async fn enrol_alone(
     Ok((run_blocking(move || ca.enrol_alone(&record, &request)).await?, true))
 }
 
-/// Whether `machine` has the data directory with which its node is in the map.
+/// Whether `machine` has the data directory with which one of its nodes is in the map.
 fn brings_data(machine: &NewMachine, map: &ClusterMap) -> bool {
-    let entry = map.nodes.iter().find(|(name, _)| name.as_str() == machine.name);
-    entry.is_some_and(|(_, node)| Some(node.directory) == data_directory(machine))
+    let mut own = map.nodes.iter().filter(|(name, _)| is_disk_of(name, machine));
+    own.any(|(_, node)| Some(node.directory) == data_directory(machine))
+}
+
+fn is_disk_of(node: &NodeName, machine: &NewMachine) -> bool {
+    DiskName::of_node(node.as_str(), &machine.name).is_some()
 }
 
 fn data_directory(machine: &NewMachine) -> Option<u128> {

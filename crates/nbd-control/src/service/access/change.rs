@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use nbd_ca::{AccessRecord, Authority};
 use nbd_health::cluster::map::MAP_SHARD;
-use nbd_model::{ClusterMap, EventKind};
+use nbd_model::{ClusterMap, EventKind, NodeName};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::workers::run_blocking;
@@ -121,6 +121,7 @@ pub(super) fn note_removals(record: &mut AccessRecord, map: &ClusterMap) -> Vec<
     let removed = map.removed.iter();
     record.note_removals(
         removed.map(|(name, directory)| (name.as_str(), *directory, map.is_removed(name))),
+        &Vec::from_iter(map.nodes.keys().map(NodeName::as_str)),
     )
 }
 

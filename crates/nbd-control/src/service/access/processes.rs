@@ -130,9 +130,15 @@ impl Api {
         if controls.iter().flat_map(|it| &it.1).all(|other| other.instance != own.instance) {
             controls.push((nbd_ca::CONTROL.to_owned(), Ok(own)));
         }
-        let mut all = Vec::new();
+        let (mut all, machines) = (Vec::new(), record.machines());
         let mut add = |kind, name: &str, loaded: Option<Loaded>| {
-            if !record.is_revoked(loaded.as_ref().map_or(name, |it| &it.serial)) {
+            // The name of a machine is revoked with its first disk.
+            let stays = kind != ProcessKind::Node && machines.iter().any(|it| it == name);
+            let is_revoked = match &loaded {
+                Some(loaded) => record.is_revoked(&loaded.serial),
+                None => record.is_revoked(name) && !stays,
+            };
+            if !is_revoked {
                 all.push((ProcessName { kind, name: name.to_owned() }, loaded));
             }
         };
