@@ -85,6 +85,9 @@ pub struct ClusterHealth {
     /// Number of volumes without the label of a backup, in the reachable shards. Absent if it is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub never_backed_up: Option<u64>,
+    /// The silent nodes of machines with several disks. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disk_outages: Vec<crate::DiskOutage>,
 }
 
 impl ClusterHealth {

@@ -89,7 +89,7 @@ pub use copies::{
 };
 pub use fill::{BeginFill, EndFill, Fill, FillKind};
 pub use history::{Event, Events, History, HistoryPoint, HistoryRange};
-pub use node::{Node, NodeDiagnostics, NodeShard, NodeState, UpdateNode, WriteStage};
+pub use node::{DiskOutage, Node, NodeDiagnostics, NodeShard, NodeState, UpdateNode, WriteStage};
 pub use operation::{
     Operation, OperationEvent, OperationEventKind, OperationKind, OperationState, Progress,
 };

@@ -1,5 +1,6 @@
 //! Nodes: the processes that host replicas.
 
+use nbd_model::cluster_map::DiskName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -57,6 +58,46 @@ pub struct Node {
     /// Whether the node's data is on dm-crypt. Absent if the node is down, or cannot tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
+    /// The name of the node's machine, or its host if `init` or `join` has not set it up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
+}
+
+/// A node that does not answer, on a machine with several disks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DiskOutage {
+    /// The node's name.
+    pub node: String,
+    /// The machine's name.
+    pub machine: String,
+    /// Whether no node of the machine answers.
+    pub is_machine_down: bool,
+}
+
+impl DiskOutage {
+    /// What is down, in words: the machine, or its disk.
+    #[must_use]
+    pub fn subject(&self) -> String {
+        let Self { node, machine, is_machine_down } = self;
+        if *is_machine_down {
+            format!("machine {machine}")
+        } else {
+            format!("disk {node} of machine {machine}")
+        }
+    }
+}
+
+impl Node {
+    /// The name that means this node alone, and not its whole machine.
+    #[must_use]
+    pub fn disk_name(&self) -> String {
+        let is_machine = self.machine.as_ref() == Some(&self.node);
+        if is_machine || DiskName::parse(&self.node).is_none() {
+            DiskName { number: 1, machine: &self.node }.to_string()
+        } else {
+            self.node.clone()
+        }
+    }
 }
 
 /// A request to change a node.

@@ -18,11 +18,14 @@ pub struct RestartStatus {
     pub small_shards: Vec<u32>,
 }
 
-/// The processes of a machine.
+/// The processes that one order restarts. A machine gets one order for each of its disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MachineProcesses {
-    /// The machine's name.
+    /// The name of the node. For the first disk, that is the machine's name.
     pub machine: String,
+    /// Whether an earlier entry has the load balancer and the control API of this machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_further_disk: bool,
     /// The node. Null if it does not answer.
     pub node: Option<RunningProcess>,
     /// The load balancer. Null if it does not report.

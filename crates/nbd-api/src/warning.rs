@@ -104,7 +104,7 @@ impl ClusterHealth {
 
     /// All that is wrong: the shards that are not healthy, their lost nodes, and the warnings.
     ///
-    /// Each lost node is a problem of its own, so that a second one is news.
+    /// Each lost machine or disk is a problem of its own, so that a second one is news.
     #[must_use]
     pub fn problems(&self) -> Vec<HealthWarning> {
         let (mut problems, mut nodes) = (Vec::new(), BTreeSet::new());
@@ -117,14 +117,30 @@ impl ClusterHealth {
             problems.push(HealthWarning::new(kind, message, advice));
             nodes.extend(&shard.down_nodes);
         }
-        for node in nodes {
-            let advice = "start it, or check its log and its network";
-            let down =
-                HealthWarning::new(WarningKind::NodeDown, format!("node {node} is down"), advice);
-            problems.push(HealthWarning { node: Some(node.clone()), ..down });
+        for down in nodes.into_iter().map(|node| self.lost(node)) {
+            if !problems.contains(&down) {
+                problems.push(down);
+            }
         }
         problems.extend(self.warnings.iter().cloned());
         problems
+    }
+
+    /// All nodes of a silent machine have the same warning.
+    fn lost(&self, node: &str) -> HealthWarning {
+        let start = "start it, or check its log and its network".to_owned();
+        let (name, subject, advice) = match self.disk_outages.iter().find(|it| it.node == node) {
+            Some(it) if it.is_machine_down => (it.machine.as_str(), it.subject(), start),
+            Some(it) => {
+                let advice = format!(
+                    "mount it, or check its log; if it has failed, run `nbdctl disk rm {node}`"
+                );
+                (node, it.subject(), advice)
+            }
+            None => (node, format!("node {node}"), start),
+        };
+        let down = HealthWarning::new(WarningKind::NodeDown, format!("{subject} is down"), advice);
+        HealthWarning { node: Some(name.to_owned()), ..down }
     }
 }
 

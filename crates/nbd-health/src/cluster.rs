@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use nbd_ca::AccessRecord;
 use nbd_map::{MapFollower, StartContacts};
 use nbd_model::ShardId;
 use nbd_rpc::{Channels, IdSearch, KnownCluster, Security, ShardCountCheck, v1};
@@ -56,6 +57,8 @@ struct Inner {
     discovered: Mutex<HashMap<ShardId, ShardContacts>>,
     /// A leaf lock.
     sightings: Mutex<splits::Sightings>,
+    /// The revision of the access record that was parsed last, and the result. A leaf lock.
+    access: Mutex<(u64, Option<Arc<AccessRecord>>)>,
 }
 
 /// The addresses discovered from a shard's replies.
@@ -89,6 +92,7 @@ impl Cluster {
             had_current_map: Arc::default(),
             discovered,
             sightings,
+            access: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }

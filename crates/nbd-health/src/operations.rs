@@ -99,7 +99,7 @@ impl Overview {
     /// The operation's shard is unreachable.
     pub fn operation(&self, id: &OperationId) -> Result<Option<Operation>, CallError> {
         if let OperationId::Drain { node } = id {
-            return Ok(self.nodes.contains_key(node).then(|| self.drain(node)));
+            return Ok((!self.nodes_named(node).is_empty()).then(|| self.drain(node)));
         }
         if let OperationId::Remove { node } = id {
             return Ok(self.removal(node));
@@ -137,9 +137,12 @@ impl Overview {
                 }
             }
         }
-        ids.extend(self.nodes.keys().map(|node| OperationId::Drain { node: node.clone() }));
+        let disks = self.nodes.keys().map(|node| self.machines.name_of_disk(node));
+        ids.extend(disks.map(|node| OperationId::Drain { node }));
         let mapped = self.map.iter().flat_map(|map| map.nodes.keys());
-        ids.extend(mapped.map(|node| OperationId::Remove { node: node.clone() }));
+        let disks =
+            mapped.filter_map(|node| self.machines.name_of_disk(node.as_str()).parse().ok());
+        ids.extend(disks.map(|node| OperationId::Remove { node }));
         ids.sort();
         let operations = ids.iter().filter_map(|id| self.operation(id).ok()?);
         let running = operations.filter(|operation| operation.state == OperationState::Running);
@@ -235,16 +238,19 @@ impl Overview {
     }
 
     fn drain(&self, node: &str) -> Operation {
-        let shards = self.shards_of(node);
+        let nodes = self.nodes_named(node);
+        let hosted = |node| self.shards_of(node).into_iter().map(move |shard| (node, shard));
+        let shards = Vec::from_iter(nodes.iter().copied().flat_map(hosted));
         // An unreachable shard counts as not drained, because its state is unknown.
         let open: Vec<String> =
-            shards.iter().filter_map(|shard| self.drain_blocker(node, *shard)).collect();
-        let (state, message) = if !self.is_cordoned_somewhere(node) {
+            shards.iter().filter_map(|(node, shard)| self.drain_blocker(node, *shard)).collect();
+        let (state, message) = if !nodes.iter().all(|node| self.is_cordoned_somewhere(node)) {
             (OperationState::Ended, format!("node {node} is not cordoned"))
         } else if open.is_empty() {
-            let fails = self.check_stop(&[node].into()).blockers.iter().any(|it| it.fails_drain());
+            let check = self.check_stop(&nodes.iter().copied().collect());
+            let fails = check.blockers.iter().any(|it| it.fails_drain());
             let warning = if fails { ", but is not safe to stop" } else { "" };
-            let is_down = self.nodes.get(node).is_some_and(|it| it.answer.is_err());
+            let is_down = nodes.iter().all(|node| self.nodes[*node].answer.is_err());
             let delay = if is_down && !shards.is_empty() && self.followed_map().is_some() {
                 format!(
                     "; it is down, and the drain puts off its repair for a day: `nbdctl node \

@@ -5,6 +5,7 @@ mod balancers;
 mod capacity;
 mod give_up;
 mod health;
+mod machines;
 mod majority;
 pub mod placement;
 mod removal;
@@ -29,6 +30,7 @@ use nbd_model::{ClusterMap, ShardId, Term};
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 
+pub use self::machines::Machines;
 pub use self::warnings::access::AccessView;
 use self::warnings::clocks::{ClockOffset, RoundTrip};
 use self::warnings::configuration::OwnConfiguration;
@@ -49,6 +51,7 @@ pub struct Overview {
     pub with_space: bool,
     pub(crate) new_shards: BTreeMap<ShardId, NewShard>,
     pub map: Option<Arc<ClusterMap>>,
+    pub machines: Machines,
     /// `None` unless the planner was asked, and has answered.
     pub plan: Option<Plan>,
     /// `None` unless the map has an access record, and the control APIs were asked.
@@ -113,7 +116,8 @@ impl Overview {
         let configured = configured.collect();
         let own_configuration = OwnConfiguration::of(cluster);
         let (map, new_shards) = (cluster.map(), cluster.new_shards());
-        Self { shards, configured, new_shards, map, own_configuration, ..Self::default() }
+        let machines = Machines::of(cluster);
+        Self { shards, configured, new_shards, map, machines, own_configuration, ..Self::default() }
     }
 
     /// Queries the shards and then their nodes.
@@ -318,6 +322,7 @@ impl Overview {
             copies: self.copies(),
             survives,
             never_backed_up: Some(self.never_backed_up()).filter(|count| *count > 0),
+            disk_outages: self.disk_outages(),
         }
     }
 
@@ -342,6 +347,7 @@ impl Overview {
             copies: Vec::new(),
             survives: None,
             never_backed_up: None,
+            disk_outages: Vec::new(),
         }
     }
 
@@ -386,6 +392,7 @@ impl Overview {
         let report = answer.as_ref().ok();
         Some(Node {
             node: name.to_owned(),
+            machine: Some(self.machine_name(name, grpc)),
             state: if report.is_some() { NodeState::Up } else { NodeState::Down },
             reason: answer.as_ref().err().cloned(),
             cordoned: self.is_cordoned(name),

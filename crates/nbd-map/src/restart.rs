@@ -4,15 +4,16 @@ use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
 use nbd_model::NodeName;
-use nbd_model::cluster_map::{RestartOrder, RestartStage};
+use nbd_model::cluster_map::{DiskName, RestartOrder, RestartStage};
 use nbd_service::LiveCluster;
 use tracing::info;
 
-/// Whether `nbdctl init` or `nbdctl join` has set this process up on `machine`. Only such a process
-/// is known to have a supervisor that starts it again.
+/// Whether `nbdctl init` or `nbdctl join` has set this process up on the machine of `node`. Only
+/// such a process is known to have a supervisor that starts it again.
 #[must_use]
-pub fn runs_on(machine: &NodeName) -> bool {
-    std::env::var("NBD_SETUP_MACHINE").is_ok_and(|own| own == machine.as_str())
+pub fn runs_on(node: &NodeName) -> bool {
+    let machine = std::env::var("NBD_SETUP_MACHINE");
+    machine.is_ok_and(|machine| DiskName::of_node(node.as_str(), &machine).is_some())
 }
 
 /// The instance of a control API: a random number that lasts as long as the process.
@@ -28,7 +29,7 @@ pub fn has_expired(order: &RestartOrder) -> bool {
     UNIX_EPOCH.elapsed().is_ok_and(|now| now > Duration::from_millis(order.expires_ms))
 }
 
-/// Waits until the node of this machine has accepted an order that names this process.
+/// Waits until a node of this machine has accepted an order that names this process.
 pub async fn accepted(live: &LiveCluster, names_process: impl Fn(&RestartOrder) -> bool) {
     let mut seen = 0;
     loop {

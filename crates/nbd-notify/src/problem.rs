@@ -83,7 +83,12 @@ pub(crate) fn problems(health: &ClusterHealth, machine: &str) -> BTreeMap<Proble
     let lacks_leader =
         |it: &ShardHealth| it.status == HealthStatus::Down && it.spare_voters.is_none();
     // A machine is not cut off if only its own node is silent.
-    let may_be_cut_off = |it: &ShardHealth| lacks_leader(it) && it.down_nodes != [machine];
+    let is_own = |node: &String| {
+        let mut disks = health.disk_outages.iter().filter(|it| it.machine == machine);
+        node == machine || disks.any(|it| it.node == *node)
+    };
+    let may_be_cut_off =
+        |it: &ShardHealth| lacks_leader(it) && !matches!(&it.down_nodes[..], [one] if is_own(one));
     let is_alone = health.shards.iter().any(|it| it.shard == 0 && may_be_cut_off(it));
     let problem = |(id, warnings): (ProblemId, Vec<HealthWarning>)| {
         let problem = combine(id.clone(), &warnings);

@@ -7918,6 +7918,9 @@ pub struct RemoveNodeRequest {
     /// Keeps a leaving node after all.
     #[prost(bool, tag = "3")]
     pub cancel: bool,
+    /// They leave or stay together with `node`.
+    #[prost(string, repeated, tag = "4")]
+    pub further_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SplitShardRequest {

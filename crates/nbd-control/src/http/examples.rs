@@ -279,6 +279,7 @@ fn node() -> Node {
         leaving: false,
         fill_percent: Some(75),
         down_since: None,
+        machine: Some("10.0.0.1".to_owned()),
         encrypted: Some(true),
     }
 }
@@ -412,7 +413,14 @@ fn restart_examples() -> [Example; 2] {
     let request = RestartMachine { machine: machine.clone(), instance, force: true };
     let status = RestartStatus {
         map_version: 7,
-        machines: vec![MachineProcesses { machine, node, balancer, control, refusal: None }],
+        machines: vec![MachineProcesses {
+            machine,
+            is_further_disk: false,
+            node,
+            balancer,
+            control,
+            refusal: None,
+        }],
         skipped: Vec::new(),
         blockers: Vec::new(),
         small_shards: vec![0],
@@ -633,6 +641,7 @@ pub(super) fn examples() -> Vec<Example> {
         warnings: vec![slow_disk()],
         copies: Vec::new(),
         never_backed_up: Some(2),
+        disk_outages: Vec::new(),
         survives: Some("4 machines: survives the loss of one, and heals itself.".to_owned()),
     };
     let transfer = TransferLeadership { node: Some("nbd-1-2".to_owned()) };

@@ -40,12 +40,15 @@ pub(super) async fn list(
 }
 
 pub(super) async fn page(api: &Api, overview: &Overview) -> Page<Node> {
-    let mut items = Vec::from_iter(overview.nodes.keys().filter_map(|name| overview.node(name)));
+    let names = overview.nodes_by_machine().into_iter();
+    let mut items = Vec::from_iter(names.filter_map(|name| overview.node(name)));
     super::events::add_down_times(api, &mut items).await;
     Page { items, next: None, missing_shards: overview.missing() }
 }
 
 /// Show a node
+///
+/// The name of a machine means the first disk that it has.
 #[utoipa::path(
     get, path = "/nodes/{node}", tag = "nodes", operation_id = "getNode",
     params(("node" = String, Path, description = "The node's name.")),
@@ -58,7 +61,8 @@ pub(super) async fn get(
 ) -> Result<Json<Node>, ErrorResponse> {
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
-    let found = page(&api, &overview).await.items.into_iter().find(|it| it.node == node);
+    let name = overview.nodes_named(&node).first().copied();
+    let found = page(&api, &overview).await.items.into_iter().find(|it| Some(&*it.node) == name);
     found.map(Json).ok_or_else(|| unknown(&node))
 }
 
@@ -124,7 +128,8 @@ fn stages(metrics: &str) -> Vec<WriteStage> {
 /// Check whether nodes can be stopped
 ///
 /// Stopping is safe if every shard keeps a majority of healthy, caught-up voters without these
-/// nodes. Returns 200 for both results. The check changes and reserves nothing.
+/// nodes. The name of a machine means all its nodes. Returns 200 for both results. The check
+/// changes and reserves nothing.
 #[utoipa::path(
     get, path = "/cluster/ok-to-stop", tag = "nodes", operation_id = "checkStop",
     params(("node" = Vec<String>, Query, min_items = 1,
@@ -142,26 +147,28 @@ pub(super) async fn check_stop(
     }
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     // A misspelled name must not pass as a node that hosts nothing.
-    match nodes.iter().find(|node| !overview.nodes.contains_key(**node)) {
-        Some(node) => Err(unknown(node)),
-        None => Ok(Json(overview.check_stop(&nodes))),
+    if let Some(name) = nodes.iter().find(|name| overview.nodes_named(name).is_empty()) {
+        return Err(unknown(name));
     }
+    let nodes = nodes.iter().flat_map(|name| overview.nodes_named(name));
+    Ok(Json(overview.check_stop(&nodes.collect())))
 }
 
-/// Cordons the node in each shard that it hosts or may get, or in all shards if it hosts none.
-async fn set_cordon(api: &Api, node: &str) -> Result<(), ErrorResponse> {
+/// Cordons the nodes in each shard that they host or may get, or in all shards if they host none.
+async fn set_cordon(api: &Api, name: &str) -> Result<(), ErrorResponse> {
     let before = Overview::of_all(&api.cluster, api.list_deadline()).await;
-    if !before.nodes.contains_key(node) {
-        return Err(unknown(node));
+    let nodes = before.nodes_named(name);
+    if nodes.is_empty() {
+        return Err(unknown(name));
     }
-    let hosted = before.shards_of(node);
+    let hosted = Vec::from_iter(nodes.iter().flat_map(|node| before.shards_of(node)));
     // Any shard may move to the node. One that is down elsewhere must not prevent a drain.
     let may_come = |reply: &Result<_, _>| reply.is_ok() && before.followed_map().is_some();
     let others = before
         .shards
         .iter()
         .filter(|(shard, reply)| !hosted.is_empty() && !hosted.contains(shard) && !may_come(reply));
-    record_cordon(api, &Vec::from_iter(others.map(|(shard, _)| *shard)), node, true).await
+    record_cordon(api, &Vec::from_iter(others.map(|(shard, _)| *shard)), &nodes, true).await
 }
 
 /// Uncordons the node in all shards, because a shard keeps the cordon of a node that has left it.
@@ -170,33 +177,37 @@ pub(super) async fn clear_cordon(api: &Scope, node: &str) -> Result<(), ErrorRes
     // A cordon may be all that remains of a node, and an unreachable shard may have one.
     let may_be_cordoned = before.is_cordoned_somewhere(node)
         || (!before.missing().is_empty() && node.parse::<NodeName>().is_ok());
-    if !before.nodes.contains_key(node) && !may_be_cordoned {
+    let mut nodes = before.nodes_named(node);
+    if may_be_cordoned && !nodes.contains(&node) {
+        nodes.push(node);
+    }
+    if nodes.is_empty() {
         return Err(unknown(node));
     }
-    record_cordon(api, &[], node, false).await?;
+    record_cordon(api, &[], &nodes, false).await?;
     api.record(
         Event::of(EventKind::NodeUncordoned, format!("uncordoned node {node}")).of_node(node),
     );
     Ok(())
 }
 
-/// Records in the log of each shard whether the node is cordoned, except in the `skipped` ones.
+/// Records in the log of each shard whether the nodes are cordoned, except in the `skipped` ones.
 async fn record_cordon(
     api: &Api,
     skipped: &[ShardId],
-    node: &str,
+    nodes: &[&str],
     cordoned: bool,
 ) -> Result<(), ErrorResponse> {
     let time = api.cluster.deadline();
     let replies = api.cluster.ask_all(|cluster, route| {
-        let (node, is_skipped) = (node.to_owned(), skipped.contains(&route.shard));
-        let request = v1::CordonNodeRequest { target: None, node, cordoned };
+        let due = nodes.iter().filter(|_| !skipped.contains(&route.shard));
+        let due = Vec::from_iter(due.map(|node| (*node).to_owned()));
         async move {
-            if is_skipped {
-                Ok(())
-            } else {
-                cluster.cordon_node(route, time, request).await.map(drop)
+            for node in due {
+                let request = v1::CordonNodeRequest { target: None, node, cordoned };
+                cluster.cordon_node(route.clone(), time, request).await?;
             }
+            Ok(())
         }
     });
     let mut done = Vec::new();
@@ -224,7 +235,7 @@ async fn record_cordon(
 /// Cordon a node
 ///
 /// A cordoned node leads a shard only if no other node can, and gets no new replicas. The node does
-/// not need to be up.
+/// not need to be up. The name of a machine means all its nodes.
 #[utoipa::path(
     post, path = "/nodes/{node}/cordon", tag = "nodes", operation_id = "cordonNode",
     params(("node" = String, Path, description = "The node's name.")),
@@ -257,7 +268,8 @@ pub(super) async fn uncordon(
     params.none()?;
     clear_cordon(&api, &node).await?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
-    Ok(Json(overview.node(&node).unwrap_or_else(|| former_node(node))))
+    let first = overview.nodes_named(&node).first().and_then(|name| overview.node(name));
+    Ok(Json(first.unwrap_or_else(|| former_node(node))))
 }
 
 /// Describes a node whose address the cluster no longer knows.
@@ -279,6 +291,7 @@ fn former_node(node: String) -> Node {
         fill_percent: None,
         down_since: None,
         encrypted: None,
+        machine: None,
     }
 }
 
@@ -286,7 +299,7 @@ fn former_node(node: String) -> Node {
 ///
 /// Cordons the node and moves the leadership of its shards to other nodes. The node keeps its
 /// replicas. Stopping it then causes no failover. `/cluster/ok-to-stop` tells whether its shards
-/// keep their majorities.
+/// keep their majorities. The name of a machine means all its nodes.
 #[utoipa::path(
     post, path = "/nodes/{node}/drain", tag = "nodes", operation_id = "drainNode",
     params(("node" = String, Path, description = "The node's name.")),

@@ -13,9 +13,10 @@ use nbd_api::{
 use nbd_health::cluster::CallError;
 use nbd_health::cluster::map::MAP_SHARD;
 use nbd_health::operations::OperationId;
+use nbd_health::overview::Machines;
 use nbd_health::overview::placement::{fetch_plan, volume_policy};
 use nbd_model::cluster_map::REPLICAS_MAX;
-use nbd_model::{ClusterMap, EventKind, NodeName, ObstacleKind, Zone};
+use nbd_model::{ClusterMap, EventKind, MapNode, NodeName, ObstacleKind, Zone};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::{ByteSize, HumanDuration};
 use tokio::time::{sleep, timeout};
@@ -142,8 +143,8 @@ fn settings(map: &ClusterMap) -> ClusterSettings {
 
 /// Change a node's zone
 ///
-/// With automatic placement, replicas then move until no shard has two voters in one zone. Needs
-/// format level 6.
+/// All nodes of its machine get the zone. With automatic placement, replicas then move until no
+/// shard has two voters in one zone. Needs format level 6.
 #[utoipa::path(
     patch, path = "/nodes/{node}", tag = "nodes", operation_id = "updateNode",
     params(("node" = String, Path, description = "The node's name.")),
@@ -164,7 +165,8 @@ pub(super) async fn update_node(
     let zone = fields.required("zone", zone);
     fields.finish()?;
     let message = format!("put node {node} into zone {zone}");
-    let request = v1::SetNodeRequest { to: None, node: node_name(&node)?.to_string(), zone };
+    let first = mapped_nodes(&api, &node_name(&node)?).remove(0);
+    let request = v1::SetNodeRequest { to: None, node: first, zone };
     let deadline = api.deadline();
     let changed = api.cluster.set_node(MAP_SHARD, deadline.left(), request).await?;
     api.cluster.await_map(changed.version, deadline.left()).await?;
@@ -176,6 +178,9 @@ pub(super) async fn update_node(
 ///
 /// Moves the replicas of a live or dead node to other nodes, and then forgets the node. Fails if
 /// placement is manual, or if the other nodes cannot take the replicas.
+///
+/// The name of a machine means all its nodes, and `disk1.MACHINE` only its first disk. The last
+/// disk leaves only with its machine.
 #[utoipa::path(
     delete, path = "/nodes/{node}", tag = "nodes", operation_id = "removeNode",
     params(("node" = String, Path, description = "The node's name.")),
@@ -189,7 +194,9 @@ pub(super) async fn remove_node(
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
     let node = node_name(&node)?;
-    if api.cluster.followed_map().is_some_and(|map| map.nodes.contains_key(&node)) {
+    let first = mapped_nodes(&api, &node).remove(0);
+    if let Some(map) = api.cluster.followed_map().filter(|map| entry(map, &first).is_some()) {
+        check_not_last(&Machines::of(&api.cluster), &map, node.as_str(), &first)?;
         // If the wait ends early, the removal reports the cause.
         let _ = timeout(PLANNER_WAIT, wait_for_planner(&api)).await;
     }
@@ -212,16 +219,72 @@ async fn wait_for_planner(api: &Api) {
     }
 }
 
-/// Starts or cancels the removal of a node.
+/// Starts or cancels the removal of a node or a machine.
 pub(super) async fn set_leaving(
     api: &Api,
     node: &NodeName,
     is_leaving: bool,
 ) -> Result<(), CallError> {
-    let request = v1::RemoveNodeRequest { to: None, node: node.to_string(), cancel: !is_leaving };
-    let deadline = api.deadline();
-    let changed = api.cluster.remove_node(MAP_SHARD, deadline.left(), request).await?;
-    api.cluster.await_map(changed.version, deadline.left()).await.map(drop)
+    let (mut further_nodes, deadline) = (mapped_nodes(api, node), api.deadline());
+    while !further_nodes.is_empty() {
+        let node = further_nodes.remove(0);
+        let request = v1::RemoveNodeRequest {
+            to: None,
+            node,
+            cancel: !is_leaving,
+            further_nodes: further_nodes.clone(),
+        };
+        let changed = api.cluster.remove_node(MAP_SHARD, deadline.left(), request).await?;
+        let map = api.cluster.await_map(changed.version, deadline.left()).await?;
+        // The leader of an earlier release takes one node at a time.
+        further_nodes
+            .retain(|node| entry(&map, node).is_some_and(|it| it.is_leaving != is_leaving));
+    }
+    Ok(())
+}
+
+/// The nodes that `name` means. An unknown name stays, because the leader may have a newer map.
+fn mapped_nodes(api: &Api, name: &NodeName) -> Vec<String> {
+    let (map, machines) = (api.cluster.map().unwrap_or_default(), Machines::of(&api.cluster));
+    let nodes = machines.resolve(name.as_str(), |node| entry(&map, node).is_some());
+    if nodes.is_empty() {
+        vec![name.to_string()]
+    } else {
+        nodes.into_iter().map(Into::into).collect()
+    }
+}
+
+/// Fails if `name` asks for the removal of a disk, but `node` is the last one of its machine.
+fn check_not_last(
+    machines: &Machines,
+    map: &ClusterMap,
+    name: &str,
+    node: &str,
+) -> Result<(), ErrorResponse> {
+    let stays = |other: &str| other != node && entry(map, other).is_some_and(|it| !it.is_leaving);
+    let is_last = match machines.owner_of(node) {
+        Some(machine) if machine == name => false,
+        Some(machine) => {
+            let mut disks = machines.nodes_of(machine).into_iter();
+            !disks.any(|other| stays(other) && machines.owner_of(other).is_some())
+        }
+        None => {
+            let host = node.parse().ok().and_then(|node| map.machine_of(&node));
+            name != node && !host.is_some_and(|it| map.nodes_on(it).any(|it| stays(it.as_str())))
+        }
+    };
+    if !is_last || entry(map, node).is_some_and(|it| it.is_leaving) {
+        return Ok(());
+    }
+    let machine = machines.owner_of(node).unwrap_or(node);
+    Err(ErrorResponse::conflict(format!(
+        "{node} is the last disk of its machine: add another one first, or remove the machine with \
+         `nbdctl node remove {machine}`"
+    )))
+}
+
+fn entry<'a>(map: &'a ClusterMap, node: &str) -> Option<&'a MapNode> {
+    map.nodes.get(&node.parse::<NodeName>().ok()?)
 }
 
 fn node_name(text: &str) -> Result<NodeName, ErrorResponse> {

@@ -22,7 +22,6 @@ use nbd_model::FormatLevel;
 use nbd_tls::{Mode, Tls};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tracing::error;
 
 pub(crate) use self::processes::check_majorities;
 use super::problem::ErrorResponse;
@@ -30,11 +29,9 @@ use super::state::Api;
 use crate::limits::ENROLMENTS_PER_SECOND_MAX;
 use crate::tokens::{Role, TokenOwner};
 
-/// Both locks are leaf locks.
+/// Its lock is a leaf lock.
 #[derive(Debug, Default)]
 pub(crate) struct AccessState {
-    /// The revision that was parsed last, and the result.
-    parsed: Mutex<(u64, Option<Arc<AccessRecord>>)>,
     /// The start of a second and its requests to join: of strangers, and of the invited.
     enrolments: Mutex<[Option<(Instant, u32)>; 2]>,
 }
@@ -54,15 +51,7 @@ pub(crate) fn trusts_any(tls: &Tls, record: &AccessRecord) -> bool {
 
 impl Api {
     pub(crate) fn access_record(&self) -> Option<Arc<AccessRecord>> {
-        let access = self.cluster.map()?.access.clone()?;
-        let mut parsed = self.access.parsed.lock();
-        if parsed.0 != access.revision {
-            let record = AccessRecord::parse(&access.record).inspect_err(|error| {
-                error!(%error, "cannot read the cluster's tokens: upgrade this control API");
-            });
-            *parsed = (access.revision, record.ok().map(Arc::new));
-        }
-        parsed.1.clone()
+        self.cluster.access_record()
     }
 
     /// The record, for a caller that reads or changes who has access.

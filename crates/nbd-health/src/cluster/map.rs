@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use nbd_ca::AccessRecord;
 use nbd_map::Answer;
 use nbd_model::{ClusterMap, ShardId};
 use tokio::time::{Instant, sleep, timeout};
+use tracing::error;
 
 use super::{CallError, Cluster};
 use crate::limits::{FIRST_MAP_WAIT_MAX, HEDGE_DELAY};
@@ -22,6 +24,19 @@ impl Cluster {
     /// The map, unless placement is manual.
     pub fn followed_map(&self) -> Option<Arc<ClusterMap>> {
         self.map().filter(|map| map.placement.follows_map())
+    }
+
+    /// `None` if the map has no record, or one of a later release.
+    pub fn access_record(&self) -> Option<Arc<AccessRecord>> {
+        let access = self.map()?.access.clone()?;
+        let mut parsed = self.inner.access.lock();
+        if parsed.0 != access.revision {
+            let record = AccessRecord::parse(&access.record).inspect_err(|error| {
+                error!(%error, "cannot read the cluster's tokens: upgrade this control API");
+            });
+            *parsed = (access.revision, record.ok().map(Arc::new));
+        }
+        parsed.1.clone()
     }
 
     /// Waits until this process knows who has access. Its saved map and its files can be old.

@@ -22,10 +22,11 @@ impl Overview {
         list(known.filter(|it| is_up(it) || !self.has_left(&it.name)).cloned().collect())
     }
 
-    /// `init` and `join` name a load balancer after its node, so both leave together.
+    /// `init` and `join` name a load balancer after its machine, which leaves with its last node.
     pub(super) fn has_left(&self, name: &str) -> bool {
         let map = self.map.as_deref().filter(|map| map.access.is_some());
         map.is_some_and(|map| name.parse::<NodeName>().is_ok_and(|node| map.is_removed(&node)))
+            && self.machines.nodes_of(name).is_empty()
     }
 
     /// The processes that accept clients.

@@ -19,11 +19,11 @@ impl Overview {
     /// The capacity without its largest volumes. `samples` are those of the last day, oldest first.
     pub fn capacity(&self, samples: &[v1::Sample]) -> Capacity {
         let (mut nodes, mut missing_nodes) = (Vec::new(), Vec::new());
-        for (name, view) in &self.nodes {
-            let own = samples.iter().filter(|sample| sample.node == *name);
-            match view.answer.as_ref().ok().and_then(|reply| of_node(reply, own)) {
+        for name in self.nodes_by_machine() {
+            let own = samples.iter().filter(|sample| sample.node == name);
+            match self.nodes[name].answer.as_ref().ok().and_then(|reply| of_node(reply, own)) {
                 Some(node) => nodes.push(node),
-                None => missing_nodes.push(name.clone()),
+                None => missing_nodes.push(name.to_owned()),
             }
         }
         let sum = |of: fn(&v1::GetShardReply) -> u64| {

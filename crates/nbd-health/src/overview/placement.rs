@@ -1,5 +1,6 @@
 //! What the cluster map and the planner add to an overview.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nbd_api::{ClusterSettings, Placement, Plan, PlanObstacle, PlannedAction};
@@ -46,7 +47,20 @@ impl Overview {
         self.followed_map()?;
         let hosts =
             self.reports().filter(|(name, _)| members(reply).any(|it| node_of(it) == *name));
-        let (disk, name) = hosts.map(|(name, node)| (node.disk_bytes, name)).min()?;
+        let smallest = hosts.map(|(name, node)| (node.disk_bytes, name)).min()?;
+        // The planner moves a growing shard to larger nodes, if enough zones have one.
+        let mut zones = BTreeMap::new();
+        for (name, node) in self.reports() {
+            if let Some(entry) = self.map_node(name).filter(|entry| !entry.is_leaving) {
+                let largest = zones.entry(&entry.zone).or_insert((0, name));
+                *largest = (node.disk_bytes, name).max(*largest);
+            }
+        }
+        let mut largest = Vec::from_iter(zones.into_values());
+        largest.sort_unstable();
+        let voters = members(reply).filter(|member| member.voter).count();
+        let possible = largest.into_iter().nth_back(voters.saturating_sub(1));
+        let (disk, name) = possible.filter(|it| it.0 > smallest.0).unwrap_or(smallest);
         (bytes > disk / 100 * FAMILY_PERCENT_MAX).then_some(name)
     }
 

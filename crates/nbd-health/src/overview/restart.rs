@@ -6,6 +6,7 @@ use nbd_api::HealthStatus;
 use nbd_api::restart::{MachineProcesses, RestartStatus, RunningProcess};
 use nbd_map::restart::has_expired;
 use nbd_model::cluster_map::{RestartOrder, RestartStage};
+use nbd_planted::{Fault, is_planted};
 
 use super::Overview;
 use super::majority::{unreliability, voters};
@@ -51,23 +52,31 @@ impl Overview {
     ) -> (Vec<MachineProcesses>, Vec<String>) {
         let (mut machines, mut skipped) = (Vec::new(), Vec::new());
         let mut balancers = self.running_balancers();
-        for (name, view) in &self.nodes {
-            let node = view.answer.as_ref().ok();
-            if !node.map_or_else(|| controls.contains_key(name), |it| it.restart_instance != 0) {
+        let mut last_machine = None;
+        for name in self.nodes_by_machine() {
+            let node = self.nodes[name].answer.as_ref().ok();
+            let machine = self.machines.owner_of(name).unwrap_or(name);
+            if !node.map_or_else(|| controls.contains_key(machine), |it| it.restart_instance != 0) {
                 skipped.push(format!("node {name}"));
                 continue;
             }
-            let own = balancers.iter().position(|it| it.name == *name);
+            // The load balancer and the control API restart with the machine's first order.
+            let is_further_disk = last_machine.replace(machine) == Some(machine);
+            if is_further_disk && is_planted(Fault::DiskNotRestarted) {
+                continue;
+            }
+            let own = balancers.iter().position(|it| it.name == machine && !is_further_disk);
             let balancer = own.map(|index| balancers.remove(index));
             let refusal = match self.restart_order(name).map(|order| &order.stage) {
                 Some(RestartStage::Refused(why)) => Some(why.clone()),
                 _ => None,
             };
             machines.push(MachineProcesses {
-                machine: name.clone(),
+                machine: name.to_owned(),
+                is_further_disk,
                 node: node.map(|it| process(it.restart_instance, &it.version)),
                 balancer: balancer.map(|it| process(it.instance, &it.version)),
-                control: controls.get(name).cloned().flatten(),
+                control: controls.get(machine).filter(|_| !is_further_disk).cloned().flatten(),
                 refusal,
             });
         }
@@ -99,5 +108,29 @@ fn is_restarting(machine: &MachineProcesses, order: &RestartOrder) -> bool {
         RestartStage::Ordered => node,
         RestartStage::Accepted => node || balancer || control,
         RestartStage::Refused(_) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::overview::machines::tests::cluster;
+
+    /// The nodes that get an order, with `+` if the control API obeys it too.
+    fn orders() -> String {
+        let controls = ["a", "b"].map(|machine| (machine.to_owned(), Some(process(1, ""))));
+        let machines = cluster(&[]).restart_status(&controls.into()).machines.into_iter();
+        let order = |it: MachineProcesses| it.machine + it.control.map_or("", |_| "+");
+        Vec::from_iter(machines.map(order)).join(" ")
+    }
+
+    #[test]
+    fn each_disk_gets_an_order_and_the_control_api_goes_with_the_first() {
+        let expected = "a+ disk2.a disk10.a by-hand disk2.b+ x y";
+        assert_eq!(orders(), expected);
+        nbd_planted::plant(Some(Fault::DiskNotRestarted));
+        let faulty = orders();
+        nbd_planted::plant(None);
+        assert_ne!(faulty, expected);
     }
 }

@@ -10,6 +10,7 @@ use tracing::info;
 
 use super::{ORDER_TIMEOUT, PlannerService, unknown_node, wire};
 use crate::map::forward_to_leader;
+use crate::map::zones::disks_by_name;
 use crate::members::admin_service::not_leader;
 
 impl Planner for PlannerService {
@@ -70,23 +71,35 @@ impl Planner for PlannerService {
     ) -> Result<Response<v1::MapChanged>, Status> {
         let message = request.into_inner();
         forward_to_leader!(self.editor, PlannerClient::remove_node, message, ORDER_TIMEOUT);
-        let version = self.set_leaving(&node_name(&message.node)?, !message.cancel).await?;
+        let names = [&message.node].into_iter().chain(&message.further_nodes);
+        let nodes = names.map(|name| node_name(name)).collect::<Result<Vec<_>, _>>()?;
+        let version = self.set_leaving(&nodes, !message.cancel).await?;
         Ok(Response::new(v1::MapChanged { version }))
     }
 }
 
 impl PlannerService {
-    async fn set_leaving(&self, node: &NodeName, is_leaving: bool) -> Result<u64, Status> {
-        let planner = self.lock().await?;
+    async fn set_leaving(&self, nodes: &[NodeName], is_leaving: bool) -> Result<u64, Status> {
+        let (planner, node) = (self.lock().await?, &nodes[0]);
         let change = move |map: &mut ClusterMap| {
-            let was_leaving = map.nodes.get(node).ok_or_else(|| unknown_node(node))?.is_leaving;
+            let mut was_leaving = true;
+            for node in nodes {
+                was_leaving &= map.nodes.get(node).ok_or_else(|| unknown_node(node))?.is_leaving;
+            }
             if !map.placement.follows_map() {
                 return Err(Status::failed_precondition(
                     "placement is manual: run `nbdctl cluster set --placement auto` first",
                 ));
             }
             if is_leaving && !was_leaving {
-                planner.check_removal(self.now(), map, node).map_err(|obstacle| {
+                // Two control APIs can each have seen the other disk stay.
+                let others = disks_by_name(map, node).filter(|disk| !nodes.contains(disk));
+                if others.map(|disk| map.nodes[disk].is_leaving).min() == Some(true) {
+                    return Err(Status::failed_precondition(format!(
+                        "{node} is the last disk of its machine: add another one first"
+                    )));
+                }
+                planner.check_removal_of(self.now(), map, nodes).map_err(|obstacle| {
                     let text = format!("cannot remove node {node}: {obstacle}");
                     if obstacle.needs_operator() {
                         Status::failed_precondition(text)
@@ -95,7 +108,9 @@ impl PlannerService {
                     }
                 })?;
             }
-            map.nodes.entry(node.clone()).and_modify(|node| node.is_leaving = is_leaving);
+            for node in nodes {
+                map.nodes.entry(node.clone()).and_modify(|node| node.is_leaving = is_leaving);
+            }
             Ok(())
         };
         let version = self.editor.update(change).await?;

@@ -200,6 +200,7 @@ mod tests {
             copies: Vec::new(),
             survives: None,
             never_backed_up: None,
+            disk_outages: Vec::new(),
         };
         usage_summary(&cluster, &health)
     }

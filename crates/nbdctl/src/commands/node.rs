@@ -8,6 +8,7 @@ use std::io::Write as _;
 
 use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState, UpdateNode, WarningKind};
+use nbd_model::cluster_map::DiskName;
 
 use crate::api::{ApiFlags, ListScope, WaitFlags, requests};
 use crate::commands::operation;
@@ -73,8 +74,8 @@ enum Command {
         /// The name of the node.
         node: String,
     },
-    /// Change the zone of a node. Automatic placement keeps the voters of a shard in different
-    /// zones.
+    /// Change the zone of a node's machine. Automatic placement keeps the voters of a shard in
+    /// different zones.
     #[command(after_help = "Example:\n  nbdctl node set nbd-1-1 --zone rack-a")]
     Set {
         /// The name of the node.
@@ -98,6 +99,8 @@ enum Command {
 }
 
 pub(crate) const HELP: &str = "\
+The name of a machine from `nbdctl init` or `nbdctl join` means the nodes of all its disks.
+
 Examples:
   nbdctl node list
   nbdctl node ok-to-stop nbd-1-1
@@ -154,7 +157,8 @@ fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Fai
         let text = format!("warning: {}: {}", warning.message, warning.advice);
         _ = writeln!(std::io::stderr(), "{}", human::visible(&text));
     }
-    if context.client.ask(&requests::addresses()).is_ok_and(|it| it.trust.is_some()) {
+    let is_machine = DiskName::parse(node).is_none();
+    if is_machine && context.client.ask(&requests::addresses()).is_ok_and(|it| it.trust.is_some()) {
         nbd_service::stderr::print_line(STOLEN_MACHINE);
     }
     Ok(())
@@ -212,7 +216,7 @@ fn encrypted(node: &Node) -> Option<&'static str> {
     (node.state == NodeState::Up).then_some(answer)
 }
 
-fn state(node: &Node) -> Cell {
+pub(super) fn state(node: &Node) -> Cell {
     let (state, style) = match node.state {
         NodeState::Up if node.cordoned || node.leaving => ("up", Style::Warn),
         NodeState::Up => ("up", Style::Good),

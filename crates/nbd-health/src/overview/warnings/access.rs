@@ -36,6 +36,7 @@ pub struct AccessView {
 impl Overview {
     /// Whether `init` or `join` has set up the node or load balancer of this name.
     pub(crate) fn is_enrolled(&self, name: &str) -> bool {
+        let name = self.machines.owner_of(name).unwrap_or(name);
         self.access.iter().flat_map(|it| &it.machines).any(|(machine, _)| machine == name)
     }
 }
@@ -73,7 +74,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
                 }
             }
             Err(reason) => {
-                let advice = match overview.nodes.get(machine).map(|node| node.answer.is_ok()) {
+                let advice = match overview.is_machine_up(machine) {
                     Some(true) => "start it, or check its log, the firewall and the MTU".to_owned(),
                     // Health already names a machine that is down.
                     Some(false) => continue,

@@ -21,15 +21,28 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         warnings.extend(few_voters(overview, map, shard, reply));
         warnings.extend(large_family(overview, reply));
     }
-    // No shard is degraded by such a node, so nothing else would name it.
-    for (name, node) in &overview.nodes {
-        if node.answer.is_err() && overview.shards_of(name).is_empty() {
-            let message = format!("{name} is down, and has no replicas");
-            let advice = format!("start it, or forget it with `nbdctl node remove {name}`");
-            warnings.push(warning(WarningKind::NodeDown, Some(name), message, advice));
-        }
-    }
-    warnings
+    let silent = overview.nodes_by_machine().into_iter();
+    let silent = silent.filter(|name| overview.nodes[*name].answer.is_err());
+    let mut idle = Vec::from_iter(silent.filter_map(|name| idle_and_down(overview, name)));
+    idle.dedup();
+    [warnings, idle].concat()
+}
+
+/// No shard is degraded by a node without replicas, so nothing else would name it.
+fn idle_and_down(overview: &Overview, node: &str) -> Option<HealthWarning> {
+    let outage = overview.disk_outage(node);
+    let (name, what, command) = match &outage {
+        Some(it) if it.is_machine_down => (it.machine.as_str(), it.subject(), "node remove"),
+        Some(it) => (node, it.subject(), "disk rm"),
+        None => (node, node.to_owned(), "node remove"),
+    };
+    let is_whole = outage.as_ref().is_some_and(|it| it.is_machine_down);
+    let nodes = if is_whole { overview.nodes_named(name) } else { vec![node] };
+    nodes.iter().all(|node| overview.shards_of(node).is_empty()).then(|| {
+        let message = format!("{what} is down, and has no replicas");
+        let advice = format!("start it, or forget it with `nbdctl {command} {name}`");
+        warning(WarningKind::NodeDown, Some(name), message, advice)
+    })
 }
 
 /// A split ends once the new shard has committed an entry, and the map lists it.

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nbd_api::restart::{MachineProcesses, RestartMachine, RestartStatus, RunningProcess};
+use nbd_model::cluster_map::DiskName;
 use nbd_service::{HumanDuration, stderr};
 use serde_json::json;
 
@@ -64,7 +65,8 @@ pub(super) fn run(flags: &Flags, api_flags: &ApiFlags) -> Result<(), Failure> {
     check(&status, flags.force)?;
     warn_of_silent_processes(&status.machines);
     warn_of_clients(&client, &status.machines)?;
-    let count = human::counted(status.machines.len() as u64, "machine");
+    let machines = status.machines.iter().filter(|it| !it.is_further_disk);
+    let count = human::counted(machines.count() as u64, "machine");
     terminal::confirm(&format!("Restart {count}?"), flags.yes)?;
 
     let mut restarted = Vec::new();
@@ -177,7 +179,7 @@ fn check(status: &RestartStatus, force: bool) -> Result<(), Failure> {
 
 fn warn_of_silent_processes(machines: &[MachineProcesses]) {
     for machine in machines {
-        for (kind, _) in processes(machine).into_iter().filter(|(_, it)| it.is_none()) {
+        for (kind, _) in processes(machine).filter(|(_, it)| it.is_none()) {
             warn(&format!("skipping the {kind} of {}, which does not answer", machine.machine));
         }
     }
@@ -188,7 +190,8 @@ fn warn_of_clients(client: &Client, machines: &[MachineProcesses]) -> Result<(),
     let sessions = client.collect(&requests::sessions(None, None), ListScope::All)?.items;
     let clients = Vec::from_iter(sessions.iter().filter_map(|session| {
         let attachment = session.attachment.as_ref()?;
-        let is_affected = machines.iter().any(|it| it.machine == attachment.via);
+        let is_affected =
+            machines.iter().any(|it| DiskName::of_node(&it.machine, &attachment.via).is_some());
         is_affected.then(|| format!("  {} at {}", session.volume, attachment.client))
     }));
     if !clients.is_empty() {
@@ -203,18 +206,21 @@ fn warn_of_clients(client: &Client, machines: &[MachineProcesses]) -> Result<(),
 
 /// The first process that ran `before`, and has no successor `now`.
 fn pending_process(before: &MachineProcesses, now: &MachineProcesses) -> Option<&'static str> {
-    processes(before).into_iter().zip(processes(now)).find_map(|((kind, old), (_, new))| {
+    processes(before).zip(processes(now)).find_map(|((kind, old), (_, new))| {
         let old = old?;
         new.is_none_or(|new| new.instance == old.instance).then_some(kind)
     })
 }
 
-fn processes(machine: &MachineProcesses) -> [(&'static str, Option<&RunningProcess>); 3] {
-    [
+fn processes(
+    machine: &MachineProcesses,
+) -> impl Iterator<Item = (&'static str, Option<&RunningProcess>)> {
+    let all = [
         ("node", machine.node.as_ref()),
         ("load balancer", machine.balancer.as_ref()),
         ("control API", machine.control.as_ref()),
-    ]
+    ];
+    all.into_iter().take(if machine.is_further_disk { 1 } else { 3 })
 }
 
 fn warn(text: &str) {
