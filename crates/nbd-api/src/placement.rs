@@ -46,6 +46,10 @@ pub struct ClusterSettings {
     /// The size of a volume that is created without one. Absent while `cluster.toml` decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_size: Option<u64>,
+    /// The bytes per second that one machine receives for repairs and moves. Absent by default,
+    /// which is 128 MiB for each of its disks, up to 512 MiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_rate: Option<u64>,
 }
 
 /// A request to change the settings of the cluster. An absent field keeps its value.
@@ -75,6 +79,11 @@ pub struct UpdateCluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, minimum = 4096, multiple_of = 512)]
     pub default_size: Option<u64>,
+    /// The bytes per second that one machine receives for repairs and moves: at least 1 MiB, or 0
+    /// for the default. Needs format level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub copy_rate: Option<u64>,
 }
 
 /// What the planner does next, and what blocks it.

@@ -44,6 +44,8 @@ pub struct SavedDefaults {
     pub replicas: Option<u32>,
     pub auto_create: Option<bool>,
     pub default_size: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_rate: Option<u64>,
 }
 
 impl From<SavedDefaults> for UpdateCluster {
@@ -56,6 +58,7 @@ impl From<SavedDefaults> for UpdateCluster {
             replicas: saved.replicas,
             auto_create: saved.auto_create,
             default_size: saved.default_size,
+            copy_rate: saved.copy_rate,
         }
     }
 }

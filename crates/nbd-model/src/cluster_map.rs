@@ -13,12 +13,15 @@ mod restart;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::access::{ACCESS_BYTES_MAX, MapAccess};
 pub use self::copies::{REPLICAS_MAX, ShardCopies};
-pub use self::machines::{DISKS_MAX, DiskName, default_zone, is_loopback, machine_of};
+pub use self::machines::{
+    COPY_RATE_MIN, COPY_RATE_PER_DISK, DISKS_MAX, DiskName, default_zone, is_loopback, machine_of,
+};
 pub use self::records::{CONTROL_SILENCE_MAX, MapRecord, RECORD_BYTES_MAX, RecordKind};
 pub use self::restart::{REFUSAL_BYTES_MAX, RestartOrder, RestartStage};
 use crate::cluster_id::ClusterId;
@@ -98,6 +101,8 @@ pub struct ClusterMap {
     pub records: BTreeMap<RecordKind, Arc<MapRecord>>,
     /// The projects that have a limit.
     pub quotas: BTreeMap<String, Quota>,
+    /// The bytes per second that one machine receives for copies. See [`Self::copy_rate_of`].
+    pub copy_rate: Option<NonZeroU64>,
 }
 
 /// The settings that the map takes from `cluster.toml`, as long as a node has that file.

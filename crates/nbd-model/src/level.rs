@@ -39,7 +39,8 @@ impl FormatLevel {
     pub const HEALING: Self = Self(7);
 
     /// Lets the chunks of a deleted or rolled back volume outlast their checkpoint: `meta.redb` 10
-    /// and shard snapshot 9. Adds the estimate of rows to trims, write-zeroes and shrinks.
+    /// and shard snapshot 9. Adds the estimate of rows to trims, write-zeroes and shrinks, and
+    /// the copy rate to the map.
     pub const ENDED_BRANCHES: Self = Self(8);
 
     /// The highest level that this release supports.

@@ -17,6 +17,7 @@ use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
 
 pub use self::reserve::ReservePercent;
+pub use crate::placement::copy_rate::CopyRate;
 pub use crate::repair::scrub::pace::ScrubRate;
 
 /// Command line of `nbd-replica`. Environment variables can replace the flags.
@@ -189,14 +190,10 @@ pub struct Tuning {
           action = clap::ArgAction::Set)]
     pub local_reads: bool,
 
-    /// Maximum rate at which new or lagging replicas copy data to catch up. At least 1MiB.
-    #[arg(
-        long,
-        env = "NBD_RESYNC_BYTES_PER_SECOND",
-        default_value = "128MiB",
-        value_name = "SIZE"
-    )]
-    pub resync_bytes_per_second: ByteSize,
+    /// Maximum rate at which new or lagging replicas copy data to catch up. At least 1MiB. `auto`
+    /// is this node's share of `nbdctl cluster set --copy-rate`.
+    #[arg(long, env = "NBD_RESYNC_BYTES_PER_SECOND", default_value = "auto", value_name = "SIZE")]
+    pub resync_bytes_per_second: CopyRate,
 
     /// Rate at which the shards that this node leads copy data to flatten volumes.
     #[arg(
@@ -628,7 +625,7 @@ fn check_sizes(tuning: &Tuning) -> Result<(), InvalidConfig> {
     }
     let flatten = tuning.flatten_bytes_per_second;
     in_range("--flatten-bytes-per-second", flatten, MIB, u64::MAX, "at least 1MiB")?;
-    let resync = tuning.resync_bytes_per_second;
+    let resync = ByteSize::new(tuning.resync_bytes_per_second.at_start());
     in_range("--resync-bytes-per-second", resync, MIB, u64::MAX, "at least 1MiB")
 }
 

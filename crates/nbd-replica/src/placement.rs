@@ -4,8 +4,10 @@
 //! - `service`: that leader receives the reports, and answers operators.
 //! - `driver`: it runs the planner, and sends the actions to the leaders of the shards.
 //! - `split`: it gives a split its number, and lists the new shard.
+//! - `copy_rate`: the reports also divide a machine's copy rate among its nodes.
 //! - `wire`: the messages.
 
+pub(crate) mod copy_rate;
 mod driver;
 mod reporter;
 mod service;
@@ -25,6 +27,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use self::copy_rate::Copying;
 pub(crate) use self::driver::describe_metrics;
 pub(crate) use self::reporter::Reporter;
 use crate::history::History;
@@ -46,6 +49,8 @@ pub(crate) struct PlannerService {
     started: Instant,
     /// The planner, and the term of shard 0 in which it began.
     planner: Arc<Mutex<Option<(Term, Planner)>>>,
+    /// A leaf lock.
+    copying: Arc<parking_lot::Mutex<Copying>>,
 }
 
 type LockedPlanner = OwnedMappedMutexGuard<Option<(Term, Planner)>, Planner>;
@@ -66,6 +71,7 @@ impl PlannerService {
             history,
             started: Instant::now(),
             planner: Arc::default(),
+            copying: Arc::default(),
         }
     }
 

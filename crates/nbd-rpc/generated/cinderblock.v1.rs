@@ -6944,6 +6944,9 @@ pub struct SetClusterRequest {
     pub auto_create: ::core::option::Option<bool>,
     #[prost(uint64, optional, tag = "7")]
     pub default_size: ::core::option::Option<u64>,
+    /// In bytes per second. 0 restores the default. Needs format level 8.
+    #[prost(uint64, optional, tag = "8")]
+    pub copy_rate: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetNodeRequest {
@@ -7695,6 +7698,9 @@ pub struct NodeReport {
     /// disk. The planner gives the node no leadership. It moves no replica for this reason.
     #[prost(bool, tag = "9")]
     pub declines_leadership: bool,
+    /// A replica of the node receives a copy.
+    #[prost(bool, tag = "10")]
+    pub is_copying: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaUsage {
@@ -7771,7 +7777,11 @@ pub struct RunningMove {
     pub is_outpaced: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReportReply {}
+pub struct ReportReply {
+    /// The other nodes of the same machine that receive a copy. All share the copy rate.
+    #[prost(uint32, tag = "1")]
+    pub copying_neighbours: u32,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetPlanRequest {
     #[prost(message, optional, tag = "1")]

@@ -30,6 +30,7 @@ pub(super) async fn store(api: &Background, repository: &Repository) -> Result<(
             replicas: Some(map.replicas.into()).filter(|count| *count > 0),
             auto_create,
             default_size,
+            copy_rate: map.copy_rate.map(u64::from),
         },
     };
     repository.save_settings(&id.to_string(), settings).await.map_err(|error| {

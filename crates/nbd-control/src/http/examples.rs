@@ -379,6 +379,7 @@ fn placement_examples() -> [Example; 4] {
         replicas: 3,
         auto_create: Some(false),
         default_size: Some(1 << 30),
+        copy_rate: None,
     };
     let update = UpdateCluster {
         placement: Some(Placement::Auto),

@@ -15,7 +15,7 @@ use nbd_health::cluster::map::MAP_SHARD;
 use nbd_health::operations::OperationId;
 use nbd_health::overview::Machines;
 use nbd_health::overview::placement::{fetch_plan, volume_policy};
-use nbd_model::cluster_map::REPLICAS_MAX;
+use nbd_model::cluster_map::{COPY_RATE_MIN, REPLICAS_MAX};
 use nbd_model::{ClusterMap, EventKind, MapNode, NodeName, ObstacleKind, Zone};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::{ByteSize, HumanDuration};
@@ -72,6 +72,10 @@ pub(super) async fn update_cluster(
     let replicas = fields.count("replicas", 0..=REPLICAS_MAX.into());
     let auto_create = fields.optional_flag("auto_create");
     let default_size = fields.size_named("default_size");
+    let copy_rate = fields.typed::<u64>("copy_rate", "a number of bytes per second");
+    if copy_rate.is_some_and(|rate| (1..COPY_RATE_MIN).contains(&rate)) {
+        fields.reject("/copy_rate", "must be at least 1MiB, or 0 for the default");
+    }
     fields.finish()?;
     let replace_after_ms = seconds.map_or(0, u64::from) * 1000;
     let keep_deleted_ms = keep.map(|seconds| u64::from(seconds) * 1000);
@@ -83,6 +87,7 @@ pub(super) async fn update_cluster(
         replicas,
         auto_create,
         default_size,
+        copy_rate,
     };
     let deadline = api.deadline();
     let changed = api.cluster.set_cluster(MAP_SHARD, deadline.left(), request).await?;
@@ -98,6 +103,12 @@ pub(super) async fn update_cluster(
         let text = "the leader of shard 0 cannot set auto-create or default-size: upgrade it";
         return Err(ErrorResponse::conflict(text));
     }
+    let rate = map.copy_rate.map(u64::from);
+    if map.version == changed.version && copy_rate.is_some_and(|it| it != rate.unwrap_or(0)) {
+        let text = "the setting copy-rate needs format level 8: run `nbdctl cluster upgrade`";
+        return Err(ErrorResponse::conflict(text));
+    }
+    let rate = rate.map_or_else(|| "its default".to_owned(), |it| ByteSize::new(it).to_string());
     let time = |name, time| format!("{name} to {}", HumanDuration::new(time));
     let changes = [
         (placement != 0).then(|| format!("placement to {}", settings(&map).placement.as_str())),
@@ -106,6 +117,7 @@ pub(super) async fn update_cluster(
         replicas.map(|_| format!("replicas to {}", map.replicas)),
         auto_create.map(|is_on| format!("auto-create to {is_on}")),
         default_size.map(|bytes| format!("default-size to {}", ByteSize::new(bytes))),
+        copy_rate.map(|_| format!("copy-rate to {rate}")),
     ];
     let changes = Vec::from_iter(changes.into_iter().flatten());
     if !changes.is_empty() {
@@ -138,6 +150,7 @@ fn settings(map: &ClusterMap) -> ClusterSettings {
         replicas: map.replicas.into(),
         auto_create,
         default_size,
+        copy_rate: map.copy_rate.map(u64::from),
     }
 }
 

@@ -104,6 +104,7 @@ mod tests {
             replicas: 0,
             auto_create: None,
             default_size: None,
+            copy_rate: None,
         };
         let (actions, obstacles) = (Vec::new(), vec![obstacle]);
         Overview {

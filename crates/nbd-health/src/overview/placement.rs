@@ -127,6 +127,7 @@ pub async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan, CallE
             replicas: plan.replicas,
             auto_create,
             default_size,
+            copy_rate: cluster.map().and_then(|map| map.copy_rate).map(u64::from),
         },
         actions: plan.actions.into_iter().map(action).collect(),
         obstacles: plan.obstacles.into_iter().map(obstacle).collect(),

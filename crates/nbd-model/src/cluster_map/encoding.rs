@@ -21,6 +21,7 @@
 //!             | force u8 | stage u8 | reason of a refusal, as a name |
 //! 3, record:  | kind u8 | revision u64 | text, after a u32 |, once for each kind
 //! 4, quotas:  | count u16 |, then for each: | project, as a name | bytes | volumes |
+//! 5, copy rate, from format level 8 on: | bytes per second u64 |
 //! A limit of a quota: | is set u8 | value u64 |
 //! A name or zone: | length u8 | text |
 //! ```
@@ -52,6 +53,7 @@ const ACCESS_TAG: u8 = 1;
 const RESTART_TAG: u8 = 2;
 const RECORD_TAG: u8 = 3;
 const QUOTAS_TAG: u8 = 4;
+const COPY_RATE_TAG: u8 = 5;
 
 type NodeLists = BTreeMap<ShardId, Vec<NodeName>>;
 
@@ -87,7 +89,8 @@ impl ClusterMap {
         let has_sections = self.access.is_some()
             || self.restart.is_some()
             || !self.records.is_empty()
-            || !self.quotas.is_empty();
+            || !self.quotas.is_empty()
+            || self.copy_rate.is_some();
         let has_copies = has_sections || self.replicas != 0 || !self.copies.is_empty();
         let has_keep_deleted = has_copies || !self.keep_deleted.is_zero();
         if self.next_shard != 0 || has_keep_deleted {
@@ -123,6 +126,10 @@ impl ClusterMap {
             out.push(QUOTAS_TAG);
             put_count(&mut out, self.quotas.len(), QUOTAS_MAX)?;
             self.quotas.iter().try_for_each(|(name, quota)| put_quota(&mut out, name, *quota))?;
+        }
+        if let Some(rate) = self.copy_rate {
+            out.push(COPY_RATE_TAG);
+            out.extend(rate.get().to_le_bytes());
         }
         (out.len() <= MAP_BYTES_MAX).then_some(out)
     }
@@ -179,6 +186,7 @@ impl ClusterMap {
                     map.records.insert(kind, record.into());
                 }
                 QUOTAS_TAG => map.quotas = take_list(rest, QUOTAS_MAX, take_quota)?,
+                COPY_RATE_TAG => map.copy_rate = Some(rest.u64()?.try_into().ok()?),
                 _ => return None,
             }
         }

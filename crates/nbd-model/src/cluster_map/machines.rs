@@ -2,12 +2,22 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::num::NonZeroU64;
 
 use super::ClusterMap;
 use crate::ids::{NAME_BYTES_MAX, NodeName, Zone};
 
 /// The most disks that `nbdctl` sets up on one machine.
 pub const DISKS_MAX: u8 = 16;
+
+/// By default, a machine receives this many bytes per second for each of its disks.
+pub const COPY_RATE_PER_DISK: u64 = 128 << 20;
+
+/// The default leaves clients over half of a link of 10 Gbit/s.
+const COPY_RATE_DEFAULT_MAX: u64 = 4 * COPY_RATE_PER_DISK;
+
+/// A slower copy could not keep up with a single client.
+pub const COPY_RATE_MIN: u64 = 1 << 20;
 
 /// A name of the form `diskN.MACHINE`.
 ///
@@ -76,6 +86,14 @@ impl ClusterMap {
     /// The nodes for which [`machine_of`] returns `machine`.
     pub fn nodes_on<'a>(&'a self, machine: &'a str) -> impl Iterator<Item = &'a NodeName> {
         self.nodes.keys().filter(move |node| self.machine_of(node) == Some(machine))
+    }
+
+    /// The bytes per second that all nodes on the machine of `node` receive for copies together.
+    #[must_use]
+    pub fn copy_rate_of(&self, node: &NodeName) -> u64 {
+        let disks = self.machine_of(node).map_or(1, |machine| self.nodes_on(machine).count());
+        let default = (disks as u64 * COPY_RATE_PER_DISK).min(COPY_RATE_DEFAULT_MAX);
+        self.copy_rate.map_or(default, NonZeroU64::get)
     }
 }
 

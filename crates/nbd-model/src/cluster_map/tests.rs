@@ -1,6 +1,6 @@
 use super::*;
-use crate::ids::NAME_BYTES_MAX;
 use crate::command::encode_set_map;
+use crate::ids::NAME_BYTES_MAX;
 use crate::limits::ADDRESS_BYTES_MAX;
 use crate::{Command, decode_all, golden};
 
@@ -117,4 +117,20 @@ fn a_bounded_number_of_quotas_survives_the_encoding() {
     assert_eq!(ClusterMap::decode(&map.encode().unwrap()).as_ref(), Some(&map));
     map.quotas.insert("more".to_owned(), quota);
     assert_eq!(map.encode(), None);
+}
+
+#[test]
+fn the_copy_rate_grows_with_the_disks_until_it_is_set() {
+    let (mut map, mut rates) = (sample(), Vec::new());
+    for number in 1..=5 {
+        let disk = DiskName { number, machine: "m" }.node();
+        map.nodes.insert(name(&disk), node(number.into(), ["m:1", "m:2", "m:3"]));
+        rates.push(map.copy_rate_of(&name("m")) >> 20);
+    }
+    assert_eq!(rates, [128, 256, 384, 512, 512]);
+    map.copy_rate = NonZeroU64::new(0x0100_0000);
+    assert_eq!(map.copy_rate_of(&name("m")), 16 << 20);
+    let bytes = map.encode().unwrap();
+    assert!(bytes.ends_with(&[5, 0, 0, 0, 1, 0, 0, 0, 0]));
+    assert_eq!(ClusterMap::decode(&bytes), Some(map));
 }

@@ -63,6 +63,7 @@ use crate::members::obstacles::Obstacles;
 use crate::members::preferred_leader::PreferredLeader;
 use crate::members::splits::SplitKeeper;
 use crate::members::supersession::SupersessionWatch;
+use crate::placement::copy_rate::CopyRate;
 use crate::placement::{PlannerService, Reporter};
 use crate::registry::{HostedReplica, Replicas};
 use crate::repair::blocks::{RepairParts, Repairer};
@@ -121,6 +122,7 @@ pub(super) struct Services {
     assigned_id: AssignedIdFile,
     /// No shard was formed when the process started.
     is_new_node: bool,
+    copy_rate: CopyRate,
     throttle: Arc<Throttle>,
     /// Size limit of the final pass of a resync.
     pass_bytes_max: u64,
@@ -196,7 +198,8 @@ impl Services {
             given_up,
             assigned_id,
             is_new_node: is_new,
-            throttle: Arc::new(Throttle::new(config.tuning.resync_bytes_per_second.bytes())),
+            copy_rate: config.tuning.resync_bytes_per_second,
+            throttle: Arc::new(Throttle::new(config.tuning.resync_bytes_per_second.at_start())),
             pass_bytes_max: config.tuning.pass_bytes_max(),
             addresses,
             checkpoints,
@@ -591,6 +594,8 @@ impl Services {
             writes,
             reads,
             removed,
+            copy_rate: self.copy_rate,
+            throttle: self.throttle(),
         };
         self.spawn_until_stop(reporter.run());
         self.spawn_until_stop(service.clone().drive());

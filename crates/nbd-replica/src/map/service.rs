@@ -6,7 +6,7 @@ use std::time::Duration;
 use nbd_front::check_default_size;
 use nbd_map::WAIT_MAX;
 use nbd_model::cluster_map::{
-    KEEP_DELETED_MAX, MAP_BYTES_MAX, MapAccess, MapRecord, REPLICAS_MAX, RecordKind,
+    COPY_RATE_MIN, KEEP_DELETED_MAX, MAP_BYTES_MAX, MapAccess, MapRecord, REPLICAS_MAX, RecordKind,
 };
 use nbd_model::{
     ClusterMap, FormatLevel, MapNode, NodeFlags, Placement, ReplicaRegistration, ShardId, Zone,
@@ -198,6 +198,9 @@ impl Map for MapService {
         if keep_deleted > Some(KEEP_DELETED_MAX) {
             return Err(Status::invalid_argument("keep-deleted is longer than a year"));
         }
+        if message.copy_rate.is_some_and(|rate| (1..COPY_RATE_MIN).contains(&rate)) {
+            return Err(Status::invalid_argument("copy-rate is below 1MiB"));
+        }
         forward_to_leader!(self.editor, MapClient::set_cluster, message);
         let changed = self.change(placement.is_some_and(Placement::follows_map), |map| {
             if placement == Some(Placement::Manual) && map.placement.follows_map() {
@@ -212,6 +215,11 @@ impl Map for MapService {
             if let Some(replicas) = replicas {
                 self.editor.require_level(FormatLevel::HEALING, "the setting replicas needs")?;
                 map.set_replicas(replicas);
+            }
+            if let Some(rate) = message.copy_rate {
+                let level = FormatLevel::ENDED_BRANCHES;
+                self.editor.require_level(level, "the setting copy-rate needs")?;
+                map.copy_rate = rate.try_into().ok();
             }
             set_volume_policy(map, &message)
         });

@@ -11,6 +11,7 @@ use nbd_model::{ReplicaId, ShardId};
 use nbd_placement::REPORT_INTERVAL;
 use nbd_replica_core::disk::write_times::WriteTimes;
 use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::group::throttle::Throttle;
 use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::v1::planner_client::PlannerClient;
 use nbd_rpc::{v1, with_timeout};
@@ -21,6 +22,7 @@ use tonic::Status;
 use tracing::{debug, warn};
 
 use super::PlannerService;
+use super::copy_rate::CopyRate;
 use super::wire::millis;
 use crate::diagnostics::ProbeReads;
 use crate::members::admin_service::{find_leader, has_caught_up};
@@ -31,6 +33,9 @@ use crate::usage::{Usage, UsageMeter};
 
 /// Interval between checks for a change that the planner should hear of at once.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Interval between the reports of a node that receives a copy.
+const COPYING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A leader that takes longer to accept a report has probably been replaced.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,6 +51,9 @@ pub(crate) struct Reporter {
     pub(crate) writes: Arc<WriteTimes>,
     pub(crate) reads: Arc<Mutex<ProbeReads>>,
     pub(crate) removed: RemovedShards,
+    pub(crate) copy_rate: CopyRate,
+    /// Paces the copies of this node.
+    pub(crate) throttle: Arc<Throttle>,
 }
 
 /// The last report that the planner has accepted.
@@ -54,6 +62,7 @@ struct Accepted {
     digest: u64,
     /// The number of writes that each shard had taken on this node.
     writes: BTreeMap<ShardId, u64>,
+    copying_neighbours: u32,
 }
 
 impl Reporter {
@@ -64,21 +73,28 @@ impl Reporter {
     }
 
     async fn keep_reporting(&self) {
-        let mut last = Accepted { at: Instant::now(), digest: 0, writes: BTreeMap::new() };
+        let (writes, me) = (BTreeMap::new(), &self.service.identity.node);
+        let mut last = Accepted { at: Instant::now(), digest: 0, writes, copying_neighbours: 0 };
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let map = self.service.live.map();
-            if !map.is_some_and(|map| map.nodes.contains_key(&self.service.identity.node)) {
+            let Some(map) = self.service.live.map().filter(|map| map.nodes.contains_key(me)) else {
                 continue;
-            }
+            };
             let digest = self.digest();
-            if digest != last.digest || last.at.elapsed() + CHECK_INTERVAL > REPORT_INTERVAL {
-                match self.report(&last).await {
-                    Ok(writes) => last = Accepted { at: Instant::now(), digest, writes },
+            // Only the reply tells a copying node that it must share the rate.
+            let interval = if self.is_copying() { COPYING_INTERVAL } else { REPORT_INTERVAL };
+            if digest != last.digest || last.at.elapsed() + CHECK_INTERVAL > interval {
+                match self.report(&last, digest).await {
+                    Ok(accepted) => last = accepted,
                     Err(status) => debug!(reason = nbd_rpc::reason(&status), "cannot report"),
                 }
             }
+            self.throttle.set_rate(self.copy_rate.share(&map, me, last.copying_neighbours));
         }
+    }
+
+    fn is_copying(&self) -> bool {
+        self.replicas.all().iter().any(|replica| replica.resync.borrow().is_some())
     }
 
     /// All replicas share the disk, so the suspicion of one counts for the whole node.
@@ -90,7 +106,7 @@ impl Reporter {
     /// Changes with the replicas of this node, their leaders and members, and the disk's state.
     fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        self.declines_leadership().hash(&mut hasher);
+        (self.declines_leadership(), self.is_copying()).hash(&mut hasher);
         for replica in self.replicas.all() {
             let (group, members) = (&replica.group, replica.group.reader().membership());
             let route = group.route().borrow().clone();
@@ -102,7 +118,7 @@ impl Reporter {
         hasher.finish()
     }
 
-    async fn report(&self, last: &Accepted) -> Result<BTreeMap<ShardId, u64>, Status> {
+    async fn report(&self, last: &Accepted, digest: u64) -> Result<Accepted, Status> {
         let (identity, replicas) = (&self.service.identity, self.replicas.all());
         let usage = self.meter.measure(&replicas).await?;
         let mut report = v1::NodeReport {
@@ -112,6 +128,7 @@ impl Reporter {
             free_bytes: usage.free,
             is_disk_hung: self.writes.pending() >= REPORT_INTERVAL,
             declines_leadership: self.declines_leadership(),
+            is_copying: self.is_copying(),
             ..v1::NodeReport::default()
         };
         let mut writes = BTreeMap::new();
@@ -136,7 +153,9 @@ impl Reporter {
             let report = v1::NodeReport { to: Some(to), ..report.clone() };
             async { PlannerClient::new(channel).report(with_timeout(REPORT_TIMEOUT, report)).await }
         };
-        self.service.editor.call_leader(send).await.map(|_| writes)
+        let v1::ReportReply { copying_neighbours } =
+            self.service.editor.call_leader(send).await?.into_inner();
+        Ok(Accepted { at: Instant::now(), digest, writes, copying_neighbours })
     }
 
     /// Returns `None` unless this node leads the shard.

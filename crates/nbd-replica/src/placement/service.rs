@@ -32,12 +32,14 @@ impl Planner for PlannerService {
         report.led.retain(|led| {
             map.shards.contains_key(&led.shard) && !map.supersedes(led.shard, led.term)
         });
+        let copying_neighbours =
+            self.copying.lock().report(self.now(), &map, &report.node, message.is_copying);
         self.lock().await?.report(self.now(), report);
         let current =
             message.led.iter().filter(|it| !map.supersedes(ShardId(it.shard), Term(it.term)));
         let splits = current.flat_map(|led| &led.splits).copied();
         self.list_splits(&splits.filter_map(nbd_rpc::origin_from_wire).collect::<Vec<_>>()).await?;
-        Ok(Response::new(v1::ReportReply {}))
+        Ok(Response::new(v1::ReportReply { copying_neighbours }))
     }
 
     async fn get_plan(

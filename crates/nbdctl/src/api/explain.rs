@@ -153,7 +153,9 @@ fn option(field: &str) -> String {
         ("every_seconds", _) => "--every".to_owned(),
         ("repository", _) => "--repo".to_owned(),
         ("new_name", _) => "--as".to_owned(),
-        ("at" | "keep" | "time_zone" | "limit_rate", _) => format!("--{}", name.replace('_', "-")),
+        ("at" | "keep" | "time_zone" | "limit_rate" | "copy_rate", _) => {
+            format!("--{}", name.replace('_', "-"))
+        }
         ("default_size", _) => "--default-size".to_owned(),
         ("seconds", _) => "--for, in seconds".to_owned(),
         (IDEMPOTENCY_KEY, _) => "--key".to_owned(),

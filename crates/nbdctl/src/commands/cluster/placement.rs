@@ -22,6 +22,7 @@ Examples:
   nbdctl cluster set --placement paused
   nbdctl cluster set --replace-after 30m
   nbdctl cluster set --replicas 3
+  nbdctl cluster set --copy-rate 500MiB
   nbdctl cluster set --keep-deleted 24h
   nbdctl cluster set --auto-create true --default-size 10GiB
 
@@ -55,6 +56,11 @@ pub(super) struct Settings {
     /// The size of a volume that is created without one.
     #[arg(long, value_name = "SIZE", value_parser = size::parse_and_warn)]
     default_size: Option<ByteSize>,
+
+    /// What one machine receives in a second for repairs and moves. Applies at once. At first 0,
+    /// which means 128MiB for each of its disks, up to 512MiB.
+    #[arg(long, value_name = "SIZE", value_parser = size::parse_and_warn)]
+    copy_rate: Option<ByteSize>,
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
@@ -84,6 +90,7 @@ pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failu
         replicas: settings.replicas,
         auto_create: settings.auto_create,
         default_size: settings.default_size.map(ByteSize::bytes),
+        copy_rate: settings.copy_rate.map(ByteSize::bytes),
     };
     let response = context.client.send(&requests::update_cluster(&update))?;
     context.out.print_response(&response, settings_text)
@@ -92,6 +99,7 @@ pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failu
 fn settings_text(out: &Output, settings: &ClusterSettings) -> String {
     let keep = Some(settings.keep_deleted_seconds).filter(|seconds| *seconds > 0);
     let replicas = (settings.replicas > 0).then(|| settings.replicas.to_string().into());
+    let rate = settings.copy_rate.map(|rate| format!("{}/s", human::size(rate)));
     out.details(&[
         ("Placement", vec![settings.placement.as_str().into()]),
         ("Replace after", vec![human::time(settings.replace_after_seconds).into()]),
@@ -99,6 +107,7 @@ fn settings_text(out: &Output, settings: &ClusterSettings) -> String {
         ("Replicas", Vec::from_iter(replicas)),
         ("Auto-create", Vec::from_iter(settings.auto_create.map(|it| it.to_string().into()))),
         ("Default size", Vec::from_iter(settings.default_size.map(|it| human::size(it).into()))),
+        ("Copy rate", Vec::from_iter(rate.map(Cell::from))),
     ])
 }
 

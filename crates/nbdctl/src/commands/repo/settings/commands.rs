@@ -30,6 +30,7 @@ fn cluster(defaults: &SavedDefaults) -> Command {
         .option("--replicas", &text(defaults.replicas))
         .option("--auto-create", &text(defaults.auto_create))
         .option("--default-size", &text(defaults.default_size.map(ByteSize::new)))
+        .option("--copy-rate", &text(defaults.copy_rate.map(ByteSize::new)))
 }
 
 fn receiver(saved: &AddReceiver) -> Command {
