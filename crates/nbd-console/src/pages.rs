@@ -12,6 +12,7 @@ use nbd_api::{
     MemberRole, Node, Operation, Page, Plan, Problem, Session, Shard, ShardCopies, ShardHealth,
     Snapshot, SnapshotGroup, StopCheck, VolumeActivity, VolumeDetails,
 };
+use nbd_model::cluster_map::DiskName;
 use nbd_model::label_names::RESERVED_PREFIX;
 
 use crate::figures::{self, Direction};
@@ -348,11 +349,32 @@ impl NodesPage {
         is_automatic && node.reason.is_some() && !node.leaving && !node.shards.is_empty()
     }
 
+    /// The nodes of each machine with several disks, after its name. Other nodes stand alone.
+    fn machines(&self) -> Vec<(Option<&str>, &[Node])> {
+        let mut groups = Vec::new();
+        for nodes in self.nodes.items.chunk_by(|one, other| one.machine == other.machine) {
+            let is_disk = |it: &Node, machine: &str| DiskName::of_node(&it.node, machine).is_some();
+            let machine = nodes[0].machine.as_deref().filter(|machine| {
+                nodes.iter().any(|it| is_disk(it, machine))
+                    && nodes.iter().any(|it| it.node != *machine)
+            });
+            match machine {
+                Some(_) => groups.push((machine, nodes)),
+                None => groups.extend(nodes.chunks(1).map(|node| (None, node))),
+            }
+        }
+        groups
+    }
+
     /// Why the cordoned nodes must keep running. Names only the first shard, to stay short.
     fn stop_refusal(&self) -> Option<String> {
         let blocker = self.stop.blockers.iter().find(|blocker| blocker.hosted)?;
         Some(format!("without {}, {}", listed(&self.stop.nodes), blocker.reason).sentence())
     }
+}
+
+fn are_cordoned(nodes: &[Node]) -> bool {
+    nodes.iter().all(|node| node.cordoned)
 }
 
 /// The running operations.
