@@ -16,7 +16,7 @@ pub enum Obstacle {
     #[error(
         "nothing moves, because {silent} of {nodes} nodes are silent, which amounts to more than \
          a third of the machines: check the network, start these nodes, or give lost ones up with \
-         `nbdctl node remove`"
+         `nbdctl node remove`, or `nbdctl disk rm` for single disks"
     )]
     ManySilent { silent: usize, nodes: usize },
     #[error("shard {shard} cannot change, because {NO_MAJORITY}")]

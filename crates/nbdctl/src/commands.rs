@@ -2,6 +2,7 @@
 //!
 //! - `up` runs a whole cluster on this machine.
 //! - `init` and `join` (in `setup`) make this machine a part or a client of a cluster.
+//! - `disk` adds, lists and removes the disks of machines.
 //! - `service` (in `program`) runs one service, as does a link with the name of the service.
 //! - `volume`, `snapshot`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top`
 //!   use the control API.
@@ -40,6 +41,7 @@ pub(crate) mod cluster;
 pub(crate) mod completions;
 pub(crate) mod describe;
 pub(crate) mod df;
+pub(crate) mod disk;
 pub(crate) mod events;
 pub(crate) mod export;
 pub(crate) mod health;

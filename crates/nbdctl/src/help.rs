@@ -15,7 +15,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Watch the cluster", &["health", "top", "df", "events", "notify"]),
     ("Back up and restore", &["backup", "restore", "job", "repo", "mirror"]),
     ("Set up a cluster", &["up", "init", "invite", "join", "leave"]),
-    ("Maintain the cluster", &["cluster", "node", "shard", "balancer", "operation"]),
+    ("Maintain the cluster", &["cluster", "node", "disk", "shard", "balancer", "operation"]),
     ("Control access", &["project", "token", "ca", "tls"]),
     ("In an emergency", &["support-bundle", "replica", "recover"]),
     ("Services and tools", &["service", "balance", "probe", "completions"]),

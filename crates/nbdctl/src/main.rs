@@ -43,7 +43,7 @@ use nbd_service::exit::parse_words;
 use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
-    aliases, attach, backup, balancer, ca, cluster, completions, df, events, export, health,
+    aliases, attach, backup, balancer, ca, cluster, completions, df, disk, events, export, health,
     import, internal, invite, job, mirror, mount, node, notify, operation, probe, program, project,
     qemu_disk, qemu_migrate, recover, replica, repo, restore, session, setup, shard, snapshot,
     support_bundle, tls, token, top, up, volume,
@@ -97,6 +97,9 @@ enum Command {
     /// Show nodes, drain them for maintenance, and remove them.
     #[command(after_help = node::HELP, alias = "nodes")]
     Node(node::Args),
+    /// Add, list and remove the disks of machines.
+    #[command(after_help = disk::HELP, alias = "disks")]
+    Disk(disk::Args),
     /// List the load balancers of the cluster.
     #[command(after_help = balancer::HELP, aliases = ["balancers", "lb"])]
     Balancer(balancer::Args),
@@ -223,6 +226,9 @@ fn command() -> clap::Command {
         |arg: &&clap::Arg| matches!(arg.get_id().as_str(), "server" | "token_file" | "tls");
     let unused: Vec<clap::Arg> = hidden.iter().filter(unused).cloned().collect();
     command = command.mut_subcommand("devices", |command| override_flags(command, &unused));
+    command = command.mut_subcommand("disk", |parent| {
+        parent.mut_subcommand("add", |command| override_flags(command, &hidden))
+    });
     command = command.mut_subcommand("repo", |parent| {
         parent.mut_subcommand("init", |command| override_flags(command, &unused))
     });
@@ -313,6 +319,7 @@ fn main() -> ExitCode {
         Command::Shard(args) => shard::run(args, &api_flags),
         Command::Balancer(args) => balancer::run(&args, &api_flags),
         Command::Node(args) => node::run(args, &api_flags),
+        Command::Disk(args) => disk::run(args, &api_flags),
         Command::Cluster(args) => cluster::run(args, &api_flags),
         Command::Tls(args) => tls::run(&args, &api_flags),
         Command::Operation(args) => operation::run(args, &api_flags),

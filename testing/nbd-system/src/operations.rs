@@ -6,6 +6,7 @@
 //! - `page` parses the code blocks.
 //! - `machine`, `package` and `switch` make the machines. Each has its own namespaces and root
 //!   directory, and runs the real systemd with the units of `deploy/systemd`.
+//! - `loop_disk` gives a machine a disk with its own file system.
 //! - `site` holds the machines of a scenario, and runs blocks of the page on them.
 //! - `clients` is the load, and knows which disconnects the page allows.
 //! - `ledger` is a client that can count the writes that a recovery has lost.
@@ -14,6 +15,7 @@
 
 mod clients;
 mod ledger;
+mod loop_disk;
 mod machine;
 mod package;
 mod page;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use nbd_log::io::FileDisk;
 use nbd_model::NodeName;
+use nbd_model::cluster_map::DiskName;
 use nbd_service::{Failure, shutdown};
 use nbd_store::Identity;
 use tokio::time::{sleep, timeout};
@@ -22,13 +23,23 @@ pub const LEFT_FILE: &str = "moved-away";
 /// A data directory that should have the data of a node, but is empty or missing.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "waiting for the data disk, because {} holds no data: mount the disk. If it is a new one, run \
-     `nbdctl invite machine {node} --replace` on another machine, and its `nbdctl join` here",
-    .path.display()
+    "waiting for the data disk, because {} holds no data: mount the disk. If it is a new one, {}",
+    .path.display(),
+    way_to_fill(.node)
 )]
 pub struct MissingDisk {
     path: PathBuf,
     node: String,
+}
+
+fn way_to_fill(node: &str) -> String {
+    if DiskName::parse(node).is_some() {
+        return "run `nbdctl disk add` with that directory".to_owned();
+    }
+    format!(
+        "run `nbdctl invite machine {node} --replace` on another machine, and its `nbdctl join` \
+         here. On a machine with several disks, `nbdctl disk add` is enough"
+    )
 }
 
 impl MissingDisk {

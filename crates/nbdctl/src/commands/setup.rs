@@ -10,6 +10,8 @@
 //! - `installation`: installs the program and its units, if no package has done so.
 //! - `progress`: the file that records the finished steps.
 //! - `machine`, `address`: the flags of a machine, and their checks.
+//! - `node`, `data_dirs`: the node of each disk, and the disk of each `--data-dir`.
+//! - `disks`, `disk_command`: add a disk, and forget a removed one.
 //! - `layout`, `files`: where the files are, and how they are written.
 //! - `first_start`: forms the cluster, or registers the node in it.
 //! - `settings`, `env_file`: the settings of the services and of `nbdctl`.
@@ -18,6 +20,9 @@
 
 mod address;
 mod change;
+mod data_dirs;
+pub(super) mod disk_command;
+mod disks;
 mod env_file;
 pub(super) mod files;
 mod first_start;
@@ -29,6 +34,7 @@ pub(crate) mod leave;
 mod lost_ca;
 mod machine;
 mod moved_data;
+mod node;
 mod progress;
 mod services;
 mod settings;

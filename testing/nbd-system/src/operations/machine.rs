@@ -1,11 +1,13 @@
 //! One machine: namespaces with systemd as their first process.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use super::loop_disk::LoopDisk;
 use super::{PATH, package, wait_until};
 
 /// No command of a procedure takes this long, even on busy processors.
@@ -44,6 +46,8 @@ pub(super) struct Machine {
     site: PathBuf,
     switch: String,
     disks: u32,
+    /// By their mount points.
+    loop_disks: BTreeMap<String, LoopDisk>,
     power: Option<Power>,
 }
 
@@ -85,6 +89,7 @@ impl Machine {
             site: site.to_owned(),
             switch,
             disks: 0,
+            loop_disks: BTreeMap::new(),
             power: None,
         };
         package::create_root(&machine.path("/"));
@@ -167,11 +172,30 @@ impl Machine {
     pub(super) fn mount_new_disk(&mut self, path: &str) {
         self.disks += 1;
         let disk = format!("/disks/{}", self.disks);
+        self.run(&format!("mkdir -p {disk}"));
+        self.mount(&format!("--bind {disk}"), path);
+    }
+
+    /// Like [`Self::mount_new_disk`], with a file system of its own.
+    pub(super) fn mount_loop_disk(&mut self, path: &str) {
+        self.disks += 1;
+        let node = format!("/disks/{}", self.disks);
+        let disk = LoopDisk::create(&self.path(&node));
+        self.mount(&node, path);
+        self.loop_disks.insert(path.to_owned(), disk);
+    }
+
+    /// Breaks the loop disk at `path`.
+    pub(super) fn fail_disk(&self, path: &str) {
+        self.loop_disks[path].fail();
+    }
+
+    fn mount(&self, source: &str, path: &str) {
         self.run(&format!(
-            "mkdir -p {disk} {path}
-            if mountpoint -q {path}; then umount {path}; fi
+            "if grep -q ' {path} ' /proc/mounts; then umount {path}; fi
+            mkdir -p {path}
             sed -i '\\| {path}$|d' /etc/mount-disks
-            echo 'mount --bind {disk} {path}' | tee -a /etc/mount-disks | sh"
+            echo 'mount {source} {path}' | tee -a /etc/mount-disks | sh -e"
         ));
     }
 

@@ -9,6 +9,7 @@ mod machines;
 mod majority;
 mod network;
 mod services;
+mod several_disks;
 mod standby;
 
 use super::Scenario;
@@ -34,6 +35,11 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         set_up: joined::set_up,
         ..scenario("joined-system-disks", &[(joined::SYSTEM, 2)], joined::lose_system_disks)
+    },
+    Scenario {
+        programs: &["losetup", "mkfs.ext4"],
+        set_up: several_disks::set_up,
+        ..scenario("several-disks", several_disks::SECTIONS, several_disks::lose_and_replace_disks)
     },
     Scenario {
         programs: &["userdel"],

@@ -6,6 +6,7 @@ mod clock;
 mod console;
 mod decade;
 mod disaster;
+mod disks;
 mod earlier_words;
 mod enrolment;
 mod killed;

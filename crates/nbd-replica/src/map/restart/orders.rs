@@ -60,7 +60,8 @@ fn replace(map: &mut ClusterMap, order: RestartOrder, ended: Option<u64>) -> Res
         }
         if is_open(last) && ended != Some(last.node) && map.nodes.contains_key(&last.machine) {
             return Err(Status::failed_precondition(format!(
-                "machine {0} is restarting: wait for it, or run `nbdctl node remove {0}`",
+                "machine {0} is restarting: wait for it, or run `nbdctl node remove {0}`; for a \
+                 single disk, run `nbdctl disk rm {0}`",
                 last.machine
             )));
         }

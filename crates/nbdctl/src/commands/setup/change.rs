@@ -25,8 +25,12 @@ pub(super) fn begin(
     // A second change may overtake the first, whose certificates must then not stay.
     certify(layout, progress)?;
     progress.add_nodes(peers);
-    if present.data_dir != wanted.data_dir {
-        progress.first_data_dir.get_or_insert_with(|| present.data_dir.clone());
+    for (old, _) in moved_data::moves(&present, wanted) {
+        if old.number == 1 {
+            progress.first_data_dir.get_or_insert(old.data_dir);
+        } else {
+            progress.former_dirs.push(old.data_dir);
+        }
     }
     (progress.former, progress.machine) = (Some(present), Some(wanted.clone()));
     Ok(progress.save(layout, progress.stage)?)
@@ -54,8 +58,8 @@ pub(super) fn apply(
     if let Some(present) = progress.machine.as_ref().filter(|present| *present != wanted) {
         wanted.check_ports(Some(present))?;
         wanted.check_encryption(layout)?;
-        if wanted.data_dir != present.data_dir {
-            moved_data::check(layout, present, wanted, progress)?;
+        for (old, new) in moved_data::moves(present, wanted) {
+            moved_data::check(layout, &old, &new, progress)?;
         }
     }
     begin(layout, wanted, peers, progress)?;
@@ -63,15 +67,13 @@ pub(super) fn apply(
     if layout.uses_systemd() {
         systemd::systemctl(&["stop"], &systemd::units(wanted))?;
     }
-    let has_moved = former.data_dir != wanted.data_dir;
-    if let Some(account) = layout.account()?.filter(|_| has_moved) {
-        account.take(&wanted.data_dir)?;
+    let moves = moved_data::moves(former, wanted);
+    if let Some(account) = layout.account()? {
+        moves.iter().try_for_each(|(_, new)| account.take(&new.data_dir))?;
     }
     certify(layout, progress)?;
     settings::write_services(layout, wanted, progress)?;
-    if has_moved {
-        moved_data::mark_left(former, wanted)?;
-    }
+    moves.iter().try_for_each(|(old, new)| moved_data::mark_left(old, new))?;
     progress.former = None;
     progress.save(layout, progress.stage)?;
     Ok(true)

@@ -11,7 +11,7 @@ use super::lost_ca::DataDisk;
 use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
 use super::services::{Changes, Majority};
-use super::{first_start, moved_data, services, settings};
+use super::{disks, first_start, moved_data, services, settings};
 use crate::failure::{CONFLICT, Failure};
 
 pub(crate) const HELP: &str = "\
@@ -21,7 +21,7 @@ it installs this program and its units in /usr/local. `nbdctl leave` undoes the 
 
 Examples:
   nbdctl init prod
-  nbdctl init prod --advertise 10.0.0.1 --data-dir /srv/cinderblock
+  nbdctl init prod --advertise 10.0.0.1 --data-dir /srv/nvme1 --data-dir /srv/nvme2
   nbdctl init trial --dir ./a --node a --advertise 127.0.0.1";
 
 /// Flags of `nbdctl init`.
@@ -61,13 +61,16 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     }
     let installation = Installation::plan(&layout)?;
     let known = earlier.as_ref().and_then(|earlier| earlier.machine.as_ref());
-    let machine = args.machine.resolve(&layout, earlier.as_ref(), &[])?;
+    let (machine, new_dirs) = args.machine.resolve(&layout, earlier.as_ref(), &[])?;
     if let Some(known) = known {
         machine.check_certified_as(known)?;
     }
     machine.check_encryption(&layout)?;
     let disk = check_data(args, &machine, earlier.as_ref())?;
     machine.check_ports(None)?;
+    disks::check_first_mounted(&layout, &machine)?;
+    let id = disk.as_ref().and_then(DataDisk::cluster_id);
+    disks::plan(&layout, &machine, id.as_deref(), &new_dirs)?;
 
     let _lock = Progress::lock(&layout, earlier.as_ref())?;
     installation.complete()?;
@@ -75,12 +78,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let mut progress = Progress {
         stage,
         cluster: cluster.to_owned(),
-        cluster_id: disk.as_ref().and_then(DataDisk::cluster_id),
+        cluster_id: id,
         invitation: None,
         name: machine.name.clone(),
         nodes: disk.as_ref().map(DataDisk::other_nodes).unwrap_or_default(),
         machine: Some(machine.clone()),
         first_data_dir: None,
+        former_dirs: Vec::new(),
         former: None,
         has_new_ca: disk.is_some(),
         may_delete_data: false,
@@ -98,7 +102,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         progress.save(&layout, Stage::Certified)?;
     }
     let majority = if progress.has_new_ca {
-        first_start::register(&layout, &machine, &progress)?;
+        first_start::register_all(&layout, &machine, &progress)?;
         Majority::MayBeMissing
     } else {
         let id = first_start::form(&layout, &machine, &args.cluster)?;
@@ -107,7 +111,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     };
     settings::write_services(&layout, &machine, &progress)?;
     progress.save(&layout, Stage::Configured)?;
-    services::start(&layout, &machine, &progress, majority)
+    services::start(&layout, progress, &new_dirs, majority)
 }
 
 /// Returns the data disk that the command takes back, or `None` for a new cluster.
@@ -127,7 +131,8 @@ fn check_data(
             return Err(Failure::usage("a new cluster has no other machine; remove --peer"));
         }
         let known = earlier.and_then(|earlier| earlier.machine.as_ref());
-        if known.is_none_or(|known| known.data_dir != machine.data_dir) {
+        if known.is_none_or(|known| known.data_dir != machine.data_dir || !machine.disks.is_empty())
+        {
             disk.map_or_else(|| machine.check_data(None), |it| Err(it.refusal(machine, cluster)))?;
         }
         return Ok(None);
@@ -139,7 +144,7 @@ fn check_data(
     })?;
     let id = earlier.map_or_else(|| disk.cluster_id(), |earlier| earlier.cluster_id.clone());
     machine.check_data(id.as_deref())?;
-    moved_data::check_not_left(machine)?;
+    machine.nodes().iter().try_for_each(moved_data::check_not_left)?;
     if earlier.is_none() {
         disk.check_ca_is_lost()?;
     }

@@ -22,7 +22,8 @@ use super::machine::{Machine, MachineFlags};
 use super::progress::{Progress, Stage};
 use super::services::{Changes, Majority};
 use super::{
-    address, change, files, first_start, moved_data, services, settings, standing, summary, systemd,
+    address, change, disks, files, first_start, moved_data, services, settings, standing, summary,
+    systemd,
 };
 use crate::commands::up::{print_err, print_out};
 use crate::data_dir::stored_map;
@@ -35,7 +36,7 @@ it installs this program and its units in /usr/local. `nbdctl leave` undoes the 
 
 Examples:
   nbdctl join cb1-...
-  nbdctl join cb1-... --zone rack2 --data-dir /srv/cinderblock
+  nbdctl join cb1-... --zone rack2 --data-dir /srv/nvme1 --data-dir /srv/nvme2
   nbdctl join - < token.txt
   nbdctl join --advertise 10.0.1.2 --peer 10.0.1.1";
 
@@ -137,28 +138,34 @@ impl Joining {
     fn add_machine(&self, flags: &MachineFlags) -> Result<(), Failure> {
         let layout = &self.layout;
         let known = self.earlier.as_ref().and_then(|earlier| earlier.machine.as_ref());
-        let machine = flags.resolve(layout, self.earlier.as_ref(), &self.token.addresses)?;
+        let (machine, new_dirs) =
+            flags.resolve(layout, self.earlier.as_ref(), &self.token.addresses)?;
         let is_configured = self.earlier.as_ref().is_some_and(|it| it.stage >= Stage::Configured);
         if !is_configured || self.certified_by_token().is_none() {
             machine.check_encryption(layout)?;
             // Without a map, only this machine's own first start can have left a node's files.
-            let is_checkable = known.is_some() || stored_map(&machine.data_dir).is_some();
+            let is_checkable = known.is_some() || machine.stored_map().is_some();
             machine.check_data(is_checkable.then_some(&self.cluster_id))?;
-            let has_moved = |it: &&Machine| it.data_dir != machine.data_dir && is_configured;
-            match known.filter(has_moved).zip(self.earlier.as_ref()) {
-                Some((present, progress)) if machine.identity().is_some() => {
-                    moved_data::check(layout, present, &machine, progress)?;
+            disks::check_first_mounted(layout, &machine)?;
+            let moves = known.filter(|_| is_configured).map(|it| moved_data::moves(it, &machine));
+            for node in machine.nodes() {
+                let moved = moves.iter().flatten().find(|(_, new)| *new == node);
+                match moved.zip(self.earlier.as_ref()) {
+                    Some(((old, _), progress)) if node.identity().is_some() => {
+                        moved_data::check(layout, old, &node, progress)?;
+                    }
+                    _ => moved_data::check_not_left(&node)?,
                 }
-                _ => moved_data::check_not_left(&machine)?,
             }
         }
         machine.check_ports(known)?;
+        disks::plan(layout, &machine, Some(&self.cluster_id), &new_dirs)?;
 
         let _lock = Progress::lock(layout, self.earlier.as_ref())?;
         let mut progress = self.certify(Some(&machine))?;
         if progress.stage >= Stage::Configured {
-            let changes = Changes::AddressAndData;
-            return services::start_again(layout, &machine, &flags.peers, progress, changes);
+            let (peers, changes) = (&flags.peers, Changes::AddressAndData);
+            return services::start_again(layout, &machine, &new_dirs, peers, progress, changes);
         }
         change::begin(layout, &machine, &flags.peers, &mut progress)?;
         change::certify(layout, &progress)?;
@@ -166,15 +173,15 @@ impl Joining {
         if layout.uses_systemd() && known.is_some() {
             systemd::systemctl(&["stop"], &systemd::units(&machine))?;
         }
-        let has_data = stored_map(&machine.data_dir).is_some();
-        first_start::register(layout, &machine, &progress)?;
+        let has_data = machine.stored_map().is_some();
+        let mut moves = known.map(|known| moved_data::moves(known, &machine)).unwrap_or_default();
+        moves.retain(|(_, new)| stored_map(&new.data_dir).is_some());
+        first_start::register_all(layout, &machine, &progress)?;
         settings::write_services(layout, &machine, &progress)?;
-        if let Some(former) = known.filter(|it| has_data && it.data_dir != machine.data_dir) {
-            moved_data::mark_left(former, &machine)?;
-        }
+        moves.iter().try_for_each(|(old, new)| moved_data::mark_left(old, new))?;
         progress.save(layout, Stage::Configured)?;
         let majority = if has_data { Majority::MayBeMissing } else { Majority::Expected };
-        services::start(layout, &machine, &progress, majority)
+        services::start(layout, progress, &new_dirs, majority)
     }
 
     fn add_client(&self) -> Result<(), Failure> {
@@ -221,7 +228,7 @@ impl Joining {
         files::create_directory(&self.tls, 0o700)?;
         let applicant = Applicant::open(&self.tls, self.token.kind)?;
         let application = machine.map(|machine| NewMachine {
-            data_directory: machine.identity().map(|it| format!("{:x}", it.directory)),
+            data_directory: machine.main_node().identity().map(|it| format!("{:x}", it.directory)),
             ..machine.application()
         });
         let enrolled = match enrol(&self.token, applicant.requests(), application.clone()) {
@@ -240,7 +247,7 @@ impl Joining {
     }
 
     fn progress(&self, enrolled: &Enrolled, machine: Option<&Machine>) -> Progress {
-        let own = machine.map(Machine::node_addresses).unwrap_or_default();
+        let own = Vec::from_iter(machine.into_iter().flat_map(Machine::nodes).map(|it| it.grpc()));
         let nodes = enrolled.machine.iter().flat_map(|grant| &grant.nodes);
         Progress {
             stage: Stage::Claimed,
@@ -251,6 +258,7 @@ impl Joining {
             nodes: nodes.filter(|address| !own.contains(address)).cloned().collect(),
             machine: machine.cloned(),
             first_data_dir: None,
+            former_dirs: self.earlier.iter().flat_map(|it| it.former_dirs.clone()).collect(),
             former: None,
             has_new_ca: false,
             may_delete_data: false,
@@ -284,7 +292,8 @@ impl Joining {
         };
         let Some(earlier) = self.certified().filter(may_start) else { return Err(failure) };
         let name = &earlier.name;
-        if standing::is_revoked(&self.layout, name, &self.token.addresses) {
+        let is_revoked = |it| standing::is_revoked(&self.layout, it, &self.token.addresses);
+        if earlier.machine.as_ref().is_some_and(is_revoked) {
             return Err(failure);
         }
         let kept = format!("{name} has joined before, and keeps its certificates");

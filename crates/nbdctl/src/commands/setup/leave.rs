@@ -8,11 +8,13 @@ use std::path::{Path, PathBuf};
 
 use nbd_attach::State;
 use nbd_log::io::{Disk as _, FileDisk};
+use nbd_model::cluster_map::{DISKS_MAX, DiskName};
 use nbd_store::identity::{HARMLESS_FILES, IDENTITY_NAMES, LOCK_FILE};
 
 use super::installation::{Installation, UNITS};
 use super::layout::Layout;
 use super::machine::Machine;
+use super::node::Node;
 use super::progress::Progress;
 use super::standing::{self, Standing};
 use super::{files, settings, systemd};
@@ -40,7 +42,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 
-    /// Also delete everything in the data directory, with this machine's copies of all volumes.
+    /// Also delete everything in the data directories, with this machine's copies of all volumes.
     #[arg(long)]
     delete_data: bool,
 
@@ -64,36 +66,38 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     };
     let Some(progress) = progress else { return leave_nothing(&layout, &installation, args) };
     let machine = progress.machine.as_ref();
-    let doomed = machine.filter(|machine| args.delete_data && has_data(&machine.data_dir));
-    if let Some(machine) = doomed {
-        check_own_data(machine, &progress)?;
-    }
+    let with_data = || {
+        let nodes = machine.into_iter().flat_map(Machine::all_nodes);
+        Vec::from_iter(nodes.filter(|node| has_data(&node.data_dir)))
+    };
+    let doomed = if args.delete_data { with_data() } else { Vec::new() };
+    doomed.iter().try_for_each(|node| check_own_data(node, &progress))?;
+    let deletes_data = !doomed.is_empty();
     let mut advice = String::new();
     if begun.is_none() {
         check_unused(&layout, machine)?;
-        advice = check_unneeded(&layout, &progress, args.force, doomed.is_some())?;
-    } else if doomed.is_some() && !progress.may_delete_data && !args.force {
+        advice = check_unneeded(&layout, &progress, args.force, deletes_data)?;
+    } else if deletes_data && !progress.may_delete_data && !args.force {
         return Err(Failure::new(CONFLICT, "the interrupted command was to keep the data")
             .hint("repeat it without --delete-data; if the cluster needs no data, add --force"));
     }
-    confirm(&question(&progress, doomed), args.yes)?;
+    confirm(&question(&progress, &doomed), args.yes)?;
 
-    Progress { may_delete_data: doomed.is_some(), ..progress.clone() }.begin_leaving(&layout)?;
+    Progress { may_delete_data: deletes_data, ..progress.clone() }.begin_leaving(&layout)?;
     if layout.uses_systemd() {
         disable_units()?;
     }
-    if let Some(machine) = doomed {
-        delete_data(&machine.data_dir)?;
-    }
+    doomed.iter().try_for_each(|node| delete_data(&node.data_dir))?;
     settings::remove(&layout, machine)?;
     remove_keys(&layout, machine)?;
-    let kept = machine.map(|it| it.data_dir.as_path()).filter(|data_dir| has_data(data_dir));
-    if kept.is_none() {
+    let former = progress.former_dirs.iter().filter(|dir| has_data(dir)).cloned();
+    let kept = Vec::from_iter(with_data().into_iter().map(|node| node.data_dir).chain(former));
+    if kept.is_empty() {
         installation.remove_user(&layout)?;
     }
     Progress::finish_leaving(&layout)?;
     installation.remove_files(&layout)?;
-    print_out(&(summary(&layout, &progress, kept) + &advice));
+    print_out(&(summary(&layout, &progress, &kept) + &advice));
     Ok(())
 }
 
@@ -132,10 +136,11 @@ fn check_unused(layout: &Layout, machine: Option<&Machine>) -> Result<(), Failur
         return Err(Failure::new(CONFLICT, format!("this machine still uses volume {volume}"))
             .hint("end that with `nbdctl umount` or `nbdctl detach`"));
     }
-    let own = machine.map(|it| format!("nbd-replica@{}.service", it.name));
+    let own = machine.into_iter().flat_map(Machine::all_nodes);
+    let own = Vec::from_iter(own.map(|node| format!("{}.service", systemd::node_unit(&node))));
     let units = layout.uses_systemd().then(systemd::used_units).transpose()?;
     let mut nodes = units.into_iter().flatten().filter(|it| it.starts_with("nbd-replica@"));
-    nodes.find(|unit| Some(unit) != own.as_ref()).map_or(Ok(()), |unit| {
+    nodes.find(|unit| !own.contains(unit)).map_or(Ok(()), |unit| {
         Err(Failure::new(CONFLICT, format!("this machine runs another node, {unit}"))
             .hint("remove that node from its cluster, and disable its unit"))
     })
@@ -183,23 +188,24 @@ fn check_unneeded(
 }
 
 /// Another disk may be mounted in the place of the node's.
-fn check_own_data(machine: &Machine, progress: &Progress) -> Result<(), Failure> {
-    let stored_id = stored_map(&machine.data_dir).and_then(|map| map.cluster);
+fn check_own_data(node: &Node, progress: &Progress) -> Result<(), Failure> {
+    let stored_id = stored_map(&node.data_dir).and_then(|map| map.cluster);
     let ids = stored_id.map(|id| id.to_string()).zip(progress.cluster_id.as_ref());
-    let has_names = machine.identity().is_some_and(|it| {
-        it.node.as_str() == machine.name && it.cluster.as_str() == progress.cluster
-    });
+    let has_names = node
+        .identity()
+        .is_some_and(|it| it.node.as_str() == node.name && it.cluster.as_str() == progress.cluster);
     if has_names && ids.is_none_or(|(stored, own)| stored == *own) {
         return Ok(());
     }
-    let path = machine.data_dir.display();
-    Err(Failure::new(CONFLICT, format!("{path} does not have the data of node {}", machine.name))
+    let path = node.data_dir.display();
+    Err(Failure::new(CONFLICT, format!("{path} does not have the data of node {}", node.name))
         .hint("repeat the command without --delete-data"))
 }
 
-fn question(progress: &Progress, doomed: Option<&Machine>) -> String {
+fn question(progress: &Progress, doomed: &[Node]) -> String {
     let Progress { name, cluster, .. } = progress;
-    let data = doomed.map(|it| format!(", and ALL DATA in {}", it.data_dir.display()));
+    let dirs = Vec::from_iter(doomed.iter().map(|node| node.data_dir.display().to_string()));
+    let data = (!dirs.is_empty()).then(|| format!(", and ALL DATA in {}", dirs.join(", ")));
     let data = data.unwrap_or_default();
     format!("Leave cluster {cluster}, and delete the keys and settings of {name}{data}?")
 }
@@ -234,6 +240,11 @@ fn delete_data(data_dir: &Path) -> Result<(), Failure> {
 
 fn remove_keys(layout: &Layout, machine: Option<&Machine>) -> Result<(), Failure> {
     let tls = if machine.is_some() { layout.tls() } else { layout.client_tls() };
+    if let Some(machine) = machine.map(|machine| machine.name.as_str()) {
+        // Removed disks have left their keys too.
+        let mut disks = (2..=DISKS_MAX).map(|number| DiskName { number, machine }.node());
+        disks.try_for_each(|node| files::remove_tree(&tls.join(node)))?;
+    }
     nbd_ca::remove_credentials(&tls, machine.map(|it| it.name.as_str()))?;
     files::remove_if_empty(&tls);
     files::remove_if_empty(&layout.tls());
@@ -244,9 +255,9 @@ fn has_data(directory: &Path) -> bool {
     files::names_in(directory).iter().any(|name| !HARMLESS_FILES.contains(&name.as_str()))
 }
 
-fn summary(layout: &Layout, progress: &Progress, kept_data: Option<&Path>) -> String {
+fn summary(layout: &Layout, progress: &Progress, kept_data: &[PathBuf]) -> String {
     let mut text = format!("{} has left cluster {}.\n", progress.name, progress.cluster);
-    if let Some(data_dir) = kept_data {
+    for data_dir in kept_data {
         let _ = writeln!(
             text,
             "Its data stays in {}, until you empty that directory.",
@@ -255,7 +266,7 @@ fn summary(layout: &Layout, progress: &Progress, kept_data: Option<&Path>) -> St
     }
     for directory in [layout.config.clone(), layout.tls()] {
         let mut names = files::names_in(&directory);
-        names.retain(|name| Some(&*directory.join(name)) != kept_data);
+        names.retain(|name| !kept_data.contains(&directory.join(name)));
         if !names.is_empty() {
             let names = human::visible(&names.join(", "));
             let _ = writeln!(text, "These stay in {}: {names}", directory.display());

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use nbd_api_client::{Client, Server, requests};
 use nbd_ca::AccessRecord;
-use nbd_model::ClusterMap;
+use nbd_model::cluster_map::DiskName;
+use nbd_model::{ClusterMap, NodeName};
 use nbd_tls::Tls;
 
 use super::machine::Machine;
 use crate::commands::up::print_err;
-use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -19,16 +19,19 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct DataDisk {
     pub(super) map: ClusterMap,
     pub(super) record: AccessRecord,
+    /// The name of its machine.
     node: String,
 }
 
 impl DataDisk {
     /// Returns `None` unless the data directory is that of a machine of `cluster`.
     pub(super) fn read(machine: &Machine, cluster: &str) -> Option<Self> {
-        let identity = machine.identity().filter(|it| it.cluster.as_str() == cluster)?;
-        let map = stored_map(&machine.data_dir).filter(|map| map.cluster.is_some())?;
+        let identity =
+            machine.main_node().identity().filter(|it| it.cluster.as_str() == cluster)?;
+        let map = machine.stored_map().filter(|map| map.cluster.is_some())?;
         let record = AccessRecord::parse(&map.access.as_ref()?.record).ok()?;
         let node = identity.node.to_string();
+        let node = record.machines_of_nodes().remove(&node).unwrap_or(node);
         (!record.machines().is_empty()).then_some(Self { map, record, node })
     }
 
@@ -36,15 +39,17 @@ impl DataDisk {
         self.map.cluster.map(|id| id.to_string())
     }
 
-    /// The gRPC addresses of the other nodes.
+    /// The gRPC addresses of the other machines.
     pub(super) fn other_nodes(&self) -> Vec<String> {
-        let others = self.map.nodes.iter().filter(|(name, _)| name.as_str() != self.node);
+        let is_own = |name: &NodeName| DiskName::of_node(name.as_str(), &self.node).is_some();
+        let others = self.map.nodes.iter().filter(|(name, _)| !is_own(name));
         others.map(|(_, node)| node.addresses.grpc.clone()).collect()
     }
 
     /// The answer to an `init` without `--new-ca`.
     pub(super) fn refusal(&self, machine: &Machine, cluster: &str) -> Failure {
-        let (path, node) = (machine.data_dir.display(), &self.node);
+        let data_dir = machine.main_node().data_dir;
+        let (path, node) = (data_dir.display(), &self.node);
         Failure::new(
             CONFLICT,
             format!("{path} has the data of machine {node} of cluster {cluster}"),

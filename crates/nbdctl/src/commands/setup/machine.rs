@@ -1,23 +1,21 @@
-//! The name, addresses and data directory of a machine: their flags, defaults and checks.
+//! The name, addresses and disks of a machine: their flags, defaults and checks.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use nbd_api::enrolment::NewMachine;
-use nbd_log::io::FileDisk;
+use nbd_model::cluster_map::DiskName;
 use nbd_model::{ClusterMap, NodeName, Zone};
-use nbd_replica::UnencryptedDisk;
 use nbd_service::HostPort;
 use nbd_service::cluster::JOINED_GRPC_PORT;
-use nbd_store::Identity;
 use serde::{Deserialize, Serialize};
 
 use super::address::{self, with_port};
-use super::files::Account;
-use super::layout::{self, Layout};
+use super::data_dirs;
+use super::layout::Layout;
+use super::node::{Node, bad_name};
 use super::progress::Progress;
-use super::settings;
 use crate::commands::up::{check_ports, print_err};
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
@@ -60,9 +58,10 @@ pub(super) struct MachineFlags {
     #[arg(long, value_name = "NAME")]
     zone: Option<Zone>,
 
-    /// Where the node keeps its data. Default: NAME in /var/lib/cinderblock, or in --dir.
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    /// Where the machine keeps its data. Repeat it for each disk. Default: NAME in
+    /// /var/lib/cinderblock, or in --dir.
+    #[arg(long = "data-dir", value_name = "DIR")]
+    data_dirs: Vec<PathBuf>,
 
     /// Refuse a data directory that is not on dm-crypt, now and at each start of the node.
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true,
@@ -81,7 +80,7 @@ pub(super) struct MachineFlags {
     #[arg(long, value_name = "PORT", value_parser = Listener::parse)]
     api: Option<Listener>,
 
-    /// The NBD port of the node. Default: 11001.
+    /// The NBD port of the node. Default: 11001. The ports of further disks follow the first one's.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     nbd_port: Option<u16>,
 
@@ -107,15 +106,31 @@ pub(super) struct Machine {
     pub(super) nat_address: Option<IpAddr>,
     further_hosts: Vec<String>,
     pub(super) zone: Option<String>,
+    /// Of the first disk.
     pub(super) data_dir: PathBuf,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) lacks_first_disk: bool,
+    /// In the order of their numbers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) disks: Vec<FurtherDisk>,
     /// `None` leaves the choice to the operator's variables.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) require_encrypted_disk: Option<bool>,
-    /// For NBD, gRPC and HTTP.
-    pub(super) node_ports: [u16; 3],
+    /// Of the first disk, for NBD, gRPC and HTTP.
+    node_ports: [u16; 3],
     pub(super) nbd: Listener,
     pub(super) http: Listener,
     pub(super) api: Listener,
+}
+
+/// A disk beside the first one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FurtherDisk {
+    number: u8,
+    data_dir: PathBuf,
+    /// The disk has its number, but its node does not run yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_pending: bool,
 }
 
 /// A port of the load balancer or of the control API.
@@ -146,13 +161,13 @@ impl Listener {
 
 impl MachineFlags {
     /// Applies the flags to the settings of an `earlier` run, or else to the defaults. `contacts`
-    /// are addresses of the cluster.
+    /// are addresses of the cluster. Also returns the directories of new disks.
     pub(super) fn resolve(
         &self,
         layout: &Layout,
         progress: Option<&Progress>,
         contacts: &[String],
-    ) -> Result<Machine, Failure> {
+    ) -> Result<(Machine, Vec<PathBuf>), Failure> {
         let earlier = progress.and_then(|progress| progress.machine.as_ref());
         let mut machine = earlier.cloned().map_or_else(|| self.defaults(layout, contacts), Ok)?;
         if self.node.as_ref().is_some_and(|node| node.as_str() != machine.name) {
@@ -169,17 +184,8 @@ impl MachineFlags {
         if let Some(zone) = &self.zone {
             machine.zone = Some(zone.to_string());
         }
-        if let Some(data_dir) = &self.data_dir {
-            let data_dir = layout::plain_path(data_dir)?;
-            // A script may repeat the flags of the first day, long after the data has moved.
-            let is_first = progress.is_some_and(|it| it.first_data_dir.as_ref() == Some(&data_dir));
-            if is_first && identity_in(&data_dir).is_none() && machine.identity().is_some() {
-                let (old, new) = (data_dir.display(), machine.data_dir.display());
-                print_err(&format!("warning: ignoring {old}, because the data has moved to {new}"));
-            } else {
-                machine.data_dir = data_dir;
-            }
-        }
+        let dirs = data_dirs::parse(&self.data_dirs)?;
+        let new_dirs = data_dirs::assign(&dirs, &mut machine, progress);
         machine.require_encrypted_disk =
             self.require_encrypted_disk.or(machine.require_encrypted_disk);
         let ports = [self.nbd_port, self.grpc_port, self.http_port];
@@ -214,7 +220,7 @@ impl MachineFlags {
                 ));
             }
         }
-        Ok(machine)
+        Ok((machine, new_dirs))
     }
 
     fn defaults(&self, layout: &Layout, contacts: &[String]) -> Result<Machine, Failure> {
@@ -230,6 +236,8 @@ impl MachineFlags {
             nat_address: None,
             further_hosts: Vec::new(),
             zone: None,
+            lacks_first_disk: false,
+            disks: Vec::new(),
             require_encrypted_disk: None,
             node_ports: [11001, 11002, 11003],
             nbd: Listener::at(10809),
@@ -240,15 +248,79 @@ impl MachineFlags {
 }
 
 impl Machine {
-    pub(super) fn node(&self) -> Result<NodeName, Failure> {
-        self.name.parse::<NodeName>().map_err(|error| bad_name(error.to_string()))
+    /// The node of the disk `number`. Its ports follow those of the disk before it.
+    pub(super) fn disk(&self, number: u8, data_dir: &Path) -> Node {
+        let last = self.node_ports.into_iter().fold(0, u16::max);
+        let follow = |port| last.saturating_add(3 * u16::from(number - 2) + port);
+        Node {
+            number,
+            name: DiskName { number, machine: &self.name }.node(),
+            data_dir: data_dir.to_owned(),
+            host: self.host.clone(),
+            ports: if number == 1 { self.node_ports } else { [1, 2, 3].map(follow) },
+        }
     }
 
-    /// Takes only the address and the data directory from `wanted`. A script that repeats its first
-    /// command with other flags must not restart each machine.
+    /// The nodes that run, in the order of their disks. There is at least one.
+    pub(super) fn nodes(&self) -> Vec<Node> {
+        let first = (!self.lacks_first_disk).then(|| self.disk(1, &self.data_dir));
+        let further = self.disks.iter().filter(|disk| !disk.is_pending);
+        first.into_iter().chain(further.map(|it| self.disk(it.number, &it.data_dir))).collect()
+    }
+
+    /// Like [`Self::nodes`], with those that an interrupted command has begun to add.
+    pub(super) fn all_nodes(&self) -> Vec<Node> {
+        let pending = self.disks.iter().filter(|disk| disk.is_pending);
+        self.nodes()
+            .into_iter()
+            .chain(pending.map(|it| self.disk(it.number, &it.data_dir)))
+            .collect()
+    }
+
+    /// The node that stands for the machine: the first one with data, or else the first one.
+    pub(super) fn main_node(&self) -> Node {
+        let nodes = self.nodes();
+        let found = nodes.iter().find(|node| node.identity().is_some()).or_else(|| nodes.first());
+        found.cloned().unwrap_or_else(|| self.disk(1, &self.data_dir))
+    }
+
+    /// The newest map on any of the disks.
+    pub(super) fn stored_map(&self) -> Option<ClusterMap> {
+        let maps = self.nodes().into_iter().filter_map(|node| stored_map(&node.data_dir));
+        maps.max_by_key(|map| map.version)
+    }
+
+    /// Reserves the number of a new disk. The first disk keeps its number in any case.
+    pub(super) fn begin_disk(&mut self, node: &Node) {
+        if node.number > 1 {
+            self.put_disk(node.number, &node.data_dir, true);
+        }
+    }
+
+    pub(super) fn set_disk(&mut self, number: u8, data_dir: &Path) {
+        if number == 1 {
+            (self.data_dir, self.lacks_first_disk) = (data_dir.to_owned(), false);
+        } else {
+            self.put_disk(number, data_dir, false);
+        }
+    }
+
+    pub(super) fn remove_disk(&mut self, number: u8) {
+        self.lacks_first_disk |= number == 1;
+        self.disks.retain(|disk| disk.number != number);
+    }
+
+    fn put_disk(&mut self, number: u8, data_dir: &Path, is_pending: bool) {
+        self.remove_disk(number);
+        self.disks.push(FurtherDisk { number, data_dir: data_dir.to_owned(), is_pending });
+        self.disks.sort_by_key(|disk| disk.number);
+    }
+
+    /// Takes only the address and the data directories from `wanted`. A script that repeats its
+    /// first command with other flags must not restart each machine.
     pub(super) fn moved_like(&self, wanted: &Self) -> Self {
-        let Self { host, is_advertised, nat_address, data_dir, .. } = wanted.clone();
-        let moved = Self { host, is_advertised, nat_address, data_dir, ..self.clone() };
+        let Self { host, is_advertised, nat_address, data_dir, disks, .. } = wanted.clone();
+        let moved = Self { host, is_advertised, nat_address, data_dir, disks, ..self.clone() };
         if moved != *wanted {
             print_err(
                 "warning: this machine keeps its ports, --host, --zone and \
@@ -256,11 +328,6 @@ impl Machine {
             );
         }
         moved
-    }
-
-    /// The node's addresses for NBD, gRPC and HTTP.
-    pub(super) fn node_addresses(&self) -> [String; 3] {
-        self.node_ports.map(|port| with_port(&self.host, port))
     }
 
     /// Where others reach `listener`.
@@ -298,32 +365,20 @@ impl Machine {
         }
     }
 
-    /// `None` unless the data directory is that of a node.
-    pub(super) fn identity(&self) -> Option<Identity> {
-        identity_in(&self.data_dir)
-    }
-
     fn check_input(&self, layout: &Layout) -> Result<(), Failure> {
-        let name = self.node()?.as_str().to_ascii_lowercase();
+        let name = self.disk(1, &self.data_dir).id()?.as_str().to_ascii_lowercase();
         let is_file = [".env", ".toml", ".new"].into_iter().any(|ending| name.ends_with(ending));
         if is_file || RESERVED_NAMES.contains(&name.as_str()) {
             return Err(bad_name(format!("the files of a machine already use the name {name}")));
         }
+        // An earlier release has allowed such names.
+        let is_known = layout.tls().join(&self.name).exists()
+            || self.main_node().identity().is_some_and(|it| it.node.as_str() == self.name);
+        if DiskName::parse(&name).is_some() && !is_known {
+            return Err(bad_name(format!("{name} would be the name of another machine's disk")));
+        }
         nbd_ca::check_machine(&self.application()).map_err(|error| bad_name(error.to_string()))?;
-        let (data, tls) = (&self.data_dir, layout.tls());
-        if tls.starts_with(data) || data.starts_with(&tls) || layout.config.starts_with(data) {
-            let own = layout.state.join(&self.name);
-            return Err(Failure::usage("the data needs a directory of its own")
-                .hint(format!("use --data-dir {}", own.display())));
-        }
-        // The user of the services may not exist yet.
-        let account = layout.account().unwrap_or(Some(Account::STRANGER));
-        if let Some(closed) = account.and_then(|account| account.barrier(data)) {
-            let closed = closed.display();
-            return Err(Failure::usage(format!("the user of the services cannot enter {closed}"))
-                .hint(format!("choose another --data-dir, or run `chmod o+x {closed}`")));
-        }
-        Ok(())
+        self.nodes().iter().try_for_each(|node| node.check_place(layout))
     }
 
     /// Fails if the flags change what an unfinished run has told the CA.
@@ -338,37 +393,47 @@ impl Machine {
 
     /// Skips the ports that the services of this machine may have from an `earlier` run.
     pub(super) fn check_ports(&self, earlier: Option<&Self>) -> Result<(), Failure> {
-        let own =
-            earlier.map(|it| [[it.nbd.port, it.http.port, it.api.port], it.node_ports].concat());
         earlier.filter(|earlier| *earlier != self).map_or(Ok(()), |it| self.check_listeners(it))?;
         let flags = ["--nbd", "--http", "--api", "--nbd-port", "--grpc-port", "--http-port"];
         let front = [self.nbd, self.http, self.api].map(|listener| self.listen_address(listener));
-        let mut wanted = Vec::new();
-        for (flag, address) in flags.into_iter().zip(front.into_iter().chain(self.node_addresses()))
-        {
-            let address = address.parse::<HostPort>().context("invalid address")?.to_listen();
-            // The services fall back to IPv4 on a machine without IPv6.
-            let address = address.to_string().replace("[::]", "0.0.0.0");
-            wanted.push((flag.to_owned(), address.parse::<HostPort>().context("invalid address")?));
+        let mut wanted = Vec::from_iter(flags.map(str::to_owned).into_iter().zip(front));
+        for node in self.nodes() {
+            let purpose =
+                |flag: &&str| if node.number == 1 { *flag } else { &node.name }.to_owned();
+            wanted.extend(flags[3..].iter().map(purpose).zip(node.addresses()));
         }
-        wanted.retain(|(_, address)| own.as_ref().is_none_or(|own| !own.contains(&address.port())));
-        check_ports(&wanted).map_err(|error| {
-            Failure::with_code(CONFLICT, &error)
-                .hint("stop the program that has the port, or give that flag another port")
+        let own = Vec::from_iter(earlier.iter().flat_map(|it| it.listeners()).map(|it| it.port));
+        try_ports(wanted, &own).map_err(|failure| {
+            failure.hint("stop the program that has the port, or give that flag another port")
         })
+    }
+
+    /// Fails unless the ports of a new disk are free.
+    pub(super) fn check_ports_of(&self, node: &Node) -> Result<(), Failure> {
+        let own = self.listeners().into_iter().find(|it| node.ports.contains(&it.port));
+        let checked = match own {
+            Some(it) => Err(Failure::new(CONFLICT, shared_port(it.port))),
+            None => try_ports(node.addresses().map(|it| (node.name.clone(), it)).into(), &[]),
+        };
+        let hint = "the ports of a disk follow those of the first: free them, or choose others \
+                    with --nbd-port, --grpc-port and --http-port of `nbdctl join`";
+        checked.map_err(|failure| failure.hint(hint))
+    }
+
+    fn listeners(&self) -> Vec<Listener> {
+        let of_nodes = self.nodes().into_iter().flat_map(|node| node.ports).map(Listener::at);
+        [self.nbd, self.http, self.api].into_iter().chain(of_nodes).collect()
     }
 
     /// Finds the mistakes that no trial of a port shows, because the `earlier` services have it.
     fn check_listeners(&self, earlier: &Self) -> Result<(), Failure> {
-        let (front, former) =
-            ([self.nbd, self.http, self.api], [earlier.nbd, earlier.http, earlier.api]);
-        let all = [front, self.node_ports.map(Listener::at)].concat();
+        let (all, former) = (self.listeners(), [earlier.nbd, earlier.http, earlier.api]);
         for (index, listener) in all.iter().enumerate() {
             let (host, port) = (listener.own_host(), listener.port);
             let is_apart =
                 |it: &Listener| it.own_host().zip(host.clone()).is_some_and(|it| it.0 != it.1);
             let problem = if all[..index].iter().any(|it| it.port == port && !is_apart(it)) {
-                format!("two services of this machine would have port {port}")
+                shared_port(port)
             } else if let Some(host) =
                 host.filter(|it| !former.contains(listener) && address::is_lost(it))
             {
@@ -381,58 +446,39 @@ impl Machine {
         Ok(())
     }
 
-    /// Fails if the node's service would refuse the disk of the data directory.
+    /// Fails if a node's service would refuse its disk.
     pub(super) fn check_encryption(&self, layout: &Layout) -> Result<(), Failure> {
-        let is_required = match self.require_encrypted_disk {
-            Some(is_required) => is_required,
-            None => settings::requires_encrypted_disk(layout, &self.name)?,
-        };
-        if is_required && let Some(disk) = UnencryptedDisk::detect(&self.data_dir) {
-            return Err(Failure::new(CONFLICT, disk.to_string()));
-        }
-        Ok(())
+        let check = |node: &Node| node.check_encryption(layout, self.require_encrypted_disk);
+        self.present_nodes().iter().try_for_each(check)
     }
 
-    /// Fails unless the data directory is empty, or belongs to this node of the cluster `id`.
+    /// Fails unless each data directory is empty, or belongs to its node of the cluster `id`.
     pub(super) fn check_data(&self, id: Option<&str>) -> Result<(), Failure> {
-        let path = &self.data_dir;
-        if !path.exists() {
-            return Ok(());
-        }
-        let peek = || -> anyhow::Result<_> { Ok(Identity::peek(&FileDisk::open(path)?)?) };
-        let identity = peek().map_err(|error| {
-            let error = error.context(format!("cannot use the data directory {}", path.display()));
-            Failure::with_code(CONFLICT, &error).hint("give --data-dir an empty directory")
-        })?;
-        let Some(identity) = identity else { return Ok(()) };
-        let stored_id = stored_map(path).and_then(|map| map.cluster);
-        if id.is_none_or(|id| stored_id.is_some_and(|stored| stored.to_string() != id)) {
-            return Err(layout::other_cluster(path));
-        }
-        let node = identity.node;
-        if node.as_str() != self.name {
-            let message = format!("{} has the data of node {node}", path.display());
-            return Err(Failure::new(CONFLICT, message)
-                .hint(format!("use --node {node}, or another --data-dir")));
-        }
-        stored_map(path).map_or(Ok(()), |map| self.check_not_removed(&map))
+        self.present_nodes().iter().try_for_each(|node| node.check_data(id))
     }
 
-    /// Fails if `map` says that the node of the data directory has left the cluster.
-    pub(super) fn check_not_removed(&self, map: &ClusterMap) -> Result<(), Failure> {
-        if self.identity().is_some_and(|own| map.removed.iter().any(|it| it.1 == own.directory)) {
-            let message = format!("{} has the data of a removed node", self.data_dir.display());
-            return Err(Failure::new(CONFLICT, message)
-                .hint("empty that directory, or give --data-dir an empty one"));
-        }
-        Ok(())
+    /// The nodes that a join starts: the first one, and the others whose disks are there.
+    pub(super) fn present_nodes(&self) -> Vec<Node> {
+        let is_present = |node: &Node| node.number == 1 || node.identity().is_some();
+        self.nodes().into_iter().filter(is_present).collect()
     }
 }
 
-fn identity_in(dir: &Path) -> Option<Identity> {
-    // Opening would create a missing directory.
-    let disk = dir.is_dir().then(|| FileDisk::open(dir))?;
-    Identity::peek(&disk.ok()?).ok()?
+/// Each item is a purpose and its address. The ports `skipped` are not tried.
+fn try_ports(wanted: Vec<(String, String)>, skipped: &[u16]) -> Result<(), Failure> {
+    let mut parsed = Vec::new();
+    for (purpose, address) in wanted {
+        let address = address.parse::<HostPort>().context("invalid address")?.to_listen();
+        // The services fall back to IPv4 on a machine without IPv6.
+        let address = address.to_string().replace("[::]", "0.0.0.0");
+        parsed.push((purpose, address.parse::<HostPort>().context("invalid address")?));
+    }
+    parsed.retain(|(_, address)| !skipped.contains(&address.port()));
+    check_ports(&parsed).map_err(|error| Failure::with_code(CONFLICT, &error))
+}
+
+fn shared_port(port: u16) -> String {
+    format!("two services of this machine would have port {port}")
 }
 
 fn parse_peer(text: &str) -> Result<String, String> {
@@ -442,8 +488,4 @@ fn parse_peer(text: &str) -> Result<String, String> {
 
 fn canonical(host: &str) -> Result<String, Failure> {
     nbd_ca::canonical_host(host).map_err(|error| Failure::usage(error.to_string()))
-}
-
-fn bad_name(problem: String) -> Failure {
-    Failure::usage(problem).hint("choose another name with --node")
 }

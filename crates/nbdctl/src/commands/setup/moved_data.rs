@@ -11,6 +11,7 @@ use nbd_store::identity::HARMLESS_FILES;
 
 use super::layout::Layout;
 use super::machine::Machine;
+use super::node::Node;
 use super::progress::Progress;
 use super::{files, systemd};
 use crate::commands::up::print_err;
@@ -19,11 +20,12 @@ use crate::failure::{CONFLICT, Failure};
 /// It can hold terabytes, and each change of it also changes the log or the metadata.
 const DATA_FILE: &str = "data";
 
-/// Fails if the node has left the data directory of `machine` for another one.
-pub(super) fn check_not_left(machine: &Machine) -> Result<(), Failure> {
-    let mark = machine.data_dir.join(LEFT_FILE);
-    let Some(text) = files::read(&mark)? else { return Ok(()) };
-    let problem = format!("{} is an old copy. {}", machine.data_dir.display(), text.trim());
+/// Fails if the node has left the data directory of `node` for another one.
+pub(super) fn check_not_left(node: &Node) -> Result<(), Failure> {
+    let mark = node.data_dir.join(LEFT_FILE);
+    // A failed disk must stop only its own node.
+    let Ok(Some(text)) = files::read(&mark) else { return Ok(()) };
+    let problem = format!("{} is an old copy. {}", node.data_dir.display(), text.trim());
     Err(Failure::new(CONFLICT, problem)
         .hint("mount that disk, and name its directory with --data-dir")
         .hint(format!("if it is lost, and no other copy is newer, delete {}", mark.display())))
@@ -32,8 +34,8 @@ pub(super) fn check_not_left(machine: &Machine) -> Result<(), Failure> {
 /// Fails unless the directory of `wanted` can take the place of the `present` one.
 pub(super) fn check(
     layout: &Layout,
-    present: &Machine,
-    wanted: &Machine,
+    present: &Node,
+    wanted: &Node,
     progress: &Progress,
 ) -> Result<(), Failure> {
     let (old, new, name) = (present.data_dir.display(), wanted.data_dir.display(), &wanted.name);
@@ -41,12 +43,16 @@ pub(super) fn check(
     wanted.check_data(progress.cluster_id.as_deref())?;
     if wanted.identity().is_none() {
         let invite = format!("`nbdctl invite machine {name} --replace`");
-        let hint = format!("move the data there first; for an empty disk, join with {invite}");
+        let hint = format!(
+            "move the data there first; for a further disk, use `nbdctl disk add`; for an empty \
+             disk in place of a lost one, join with {invite}"
+        );
         return refuse(format!("{new} has no data of node {name}"), hint);
     }
     if present.identity().is_none() {
         check_not_left(wanted)?;
-        if progress.first_data_dir.as_ref() != Some(&wanted.data_dir) {
+        let mut former = progress.first_data_dir.iter().chain(&progress.former_dirs);
+        if former.all(|dir| *dir != wanted.data_dir) {
             return Ok(());
         }
         // A move by the node's variable leaves no mark.
@@ -54,7 +60,7 @@ pub(super) fn check(
         let hint = format!("mount it; if you have moved the data back, set NBD_DATA_DIR in {file}");
         return refuse(format!("{new} may be an old copy, and the disk of {old} is missing"), hint);
     }
-    let [_, _, unit] = systemd::units(present);
+    let unit = systemd::node_unit(present);
     if layout.uses_systemd() && systemd::is_active(&unit)? {
         let hint = format!("run `systemctl stop {unit}`, and copy the directory after that");
         return refuse(format!("the node still runs in {old}"), hint);
@@ -67,17 +73,26 @@ pub(super) fn check(
     refuse(format!("{new} is no exact copy of {old}: {} differs", path.display()), hint)
 }
 
-/// Call this once the node's settings name the directory of `machine`.
-pub(super) fn mark_left(former: &Machine, machine: &Machine) -> anyhow::Result<()> {
+/// Each node of `former` that has another directory in `wanted`, before and after.
+pub(super) fn moves(former: &Machine, wanted: &Machine) -> Vec<(Node, Node)> {
+    let moved = |old: Node| {
+        let new = wanted.nodes().into_iter().find(|new| new.number == old.number)?;
+        (new.data_dir != old.data_dir).then_some((old, new))
+    };
+    former.nodes().into_iter().filter_map(moved).collect()
+}
+
+/// Call this once the node's settings name the directory of `node`.
+pub(super) fn mark_left(former: &Node, node: &Node) -> anyhow::Result<()> {
     if former.identity().is_some() {
-        let text = format!("The node has moved to {}.\n", machine.data_dir.display());
+        let text = format!("The node has moved to {}.\n", node.data_dir.display());
         // A full or failing disk is a common reason for the move.
         if let Err(error) = files::write(&former.data_dir.join(LEFT_FILE), &text, 0o644) {
             print_err(&format!("warning: {error:#}; empty that old copy, or remove its disk"));
         }
     }
     // A copy of a marked directory has the mark, and so has the same directory under another path.
-    files::remove(&machine.data_dir.join(LEFT_FILE))
+    files::remove(&node.data_dir.join(LEFT_FILE))
 }
 
 /// The first file below `new` that is missing, surplus or not like that below `old`.

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use nbd_ca::Authority;
 use nbd_map::Join;
-use nbd_model::ClusterId;
+use nbd_model::cluster_map::DiskName;
+use nbd_model::{ClusterId, NodeName};
 use nbd_service::HostPort;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,6 @@ use super::layout::Layout;
 use super::machine::Machine;
 use super::{files, settings};
 use crate::api::Settings;
-use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
 
 const HEADER: &str = "# `nbdctl init` and `nbdctl join` record their work here. Do not edit.\n";
@@ -55,6 +55,9 @@ pub(super) struct Progress {
     /// The data directory before its first move, which a script may still name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) first_data_dir: Option<PathBuf>,
+    /// The directories of removed disks, and those that further disks have left.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) former_dirs: Vec<PathBuf>,
     /// The settings before a change that is not complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) former: Option<Machine>,
@@ -81,14 +84,19 @@ impl Progress {
         let Some(mut progress) = Self::read(&Self::path(layout))? else {
             return layout.refuse_other_setup().map(|()| None);
         };
+        let is_set_up = progress.stage >= Stage::Configured;
         // The operator may have moved the data since.
-        if progress.stage >= Stage::Configured
-            && let Some(machine) = &mut progress.machine
-            && let Some(data_dir) = settings::data_dir(layout, &machine.name)?
-            && data_dir != machine.data_dir
-        {
-            let recorded = std::mem::replace(&mut machine.data_dir, data_dir);
-            progress.first_data_dir.get_or_insert(recorded);
+        if let Some(machine) = progress.machine.as_mut().filter(|_| is_set_up) {
+            for node in machine.nodes() {
+                let data_dir = settings::data_dir(layout, &node.name)?;
+                let Some(data_dir) = data_dir.filter(|it| *it != node.data_dir) else { continue };
+                machine.set_disk(node.number, &data_dir);
+                if node.number == 1 {
+                    progress.first_data_dir.get_or_insert(node.data_dir);
+                } else {
+                    progress.former_dirs.push(node.data_dir);
+                }
+            }
         }
         Ok(Some(progress))
     }
@@ -128,13 +136,18 @@ impl Progress {
         self.invitation.is_none() && !self.has_new_ca
     }
 
-    /// The gRPC addresses that this machine knows of other nodes.
+    /// The gRPC addresses that this machine knows of other machines.
     pub(super) fn other_nodes(&self) -> Vec<String> {
-        let Some(map) = self.machine.as_ref().and_then(|it| stored_map(&it.data_dir)) else {
+        let Some(map) = self.machine.as_ref().and_then(Machine::stored_map) else {
             return self.nodes.clone();
         };
-        let others = map.nodes.into_iter().filter(|(name, _)| name.as_str() != self.name);
+        let others = map.nodes.into_iter().filter(|(name, _)| !self.has_disk(name));
         others.map(|(_, node)| node.addresses.grpc).collect()
+    }
+
+    /// Whether `node` is named as a disk of this machine.
+    pub(super) fn has_disk(&self, node: &NodeName) -> bool {
+        DiskName::of_node(node.as_str(), &self.name).is_some()
     }
 
     pub(super) fn add_nodes(&mut self, addresses: &[String]) {

@@ -1,18 +1,22 @@
 //! Starts the services of a machine, and prints the summary once they serve.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use nbd_ca::Authority;
+use nbd_model::cluster_map::DISKS_MAX;
 use nbd_net::Connector;
 use nbd_replica::MissingDisk;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::installation::Installation;
 use super::layout::Layout;
 use super::machine::{Machine, MachineFlags};
+use super::node::Node;
 use super::progress::{Progress, Stage};
-use super::{address, change, settings, summary, systemd};
+use super::{address, change, disks, settings, summary, systemd};
 use crate::commands::up::machine::MachineService;
 use crate::commands::up::{self, is_ready, print_err, print_out};
 use crate::failure::{Failure, UNAVAILABLE};
@@ -48,24 +52,26 @@ pub(super) fn repeat(
     changes: Changes,
 ) -> Result<(), Failure> {
     let installation = Installation::plan(layout)?;
-    let machine = flags.resolve(layout, Some(progress), &progress.other_nodes())?;
+    let (machine, new_dirs) = flags.resolve(layout, Some(progress), &progress.other_nodes())?;
     let _lock = Progress::lock(layout, Some(progress))?;
     installation.complete()?;
-    start_again(layout, &machine, &flags.peers, progress.clone(), changes)
+    start_again(layout, &machine, &new_dirs, &flags.peers, progress.clone(), changes)
 }
 
 /// Starts a machine that is set up, with the settings `machine` of this run.
 pub(super) fn start_again(
     layout: &Layout,
     machine: &Machine,
+    new_dirs: &[PathBuf],
     peers: &[String],
     mut progress: Progress,
     changes: Changes,
 ) -> Result<(), Failure> {
     let present = progress.machine.as_ref().filter(|_| changes == Changes::AddressAndData);
     let machine = &present.map_or_else(|| machine.clone(), |present| present.moved_like(machine));
+    disks::plan(layout, machine, progress.cluster_id.as_deref(), new_dirs)?;
     let is_changed = change::apply(layout, machine, peers, &mut progress)?;
-    super::moved_data::check_not_left(machine)?;
+    machine.nodes().iter().try_for_each(super::moved_data::check_not_left)?;
     if machine.nat_address.is_none() && address::is_lost(&machine.host) {
         print_err(&format!(
             "warning: this machine lacks its address {}, and waits for it. If it has a new one, \
@@ -78,103 +84,186 @@ pub(super) fn start_again(
         print_err(&format!("warning: cannot check the certificates of this machine: {error}"));
     }
     // The services of a removed machine never become ready.
-    let may_be_alone = is_changed || super::standing::is_revoked(layout, &machine.name, &[]);
+    let may_be_alone = is_changed || super::standing::is_revoked(layout, machine, &[]);
     let majority = if may_be_alone { Majority::MayBeMissing } else { Majority::Expected };
-    start(layout, machine, &progress, majority)
+    start(layout, progress, new_dirs, majority)
 }
 
 /// With systemd, returns once the machine serves. Otherwise runs until a signal arrives.
+///
+/// The disks in `new_dirs` come last, because they need a cluster that serves.
 pub(super) fn start(
     layout: &Layout,
-    machine: &Machine,
-    progress: &Progress,
+    mut progress: Progress,
+    new_dirs: &[PathBuf],
     majority: Majority,
 ) -> Result<(), Failure> {
-    let [_, _, node_http] = machine.node_addresses();
-    let service = |program: &'static str, files: &[&str], http: String| {
-        settings::variables(layout, files).map(|variables| MachineService {
-            program,
-            variables,
-            http,
-        })
-    };
-    let services = [
-        service("nbd-lb", &["lb"], machine.address(machine.http))?,
-        service("nbd-control", &["control"], machine.address(machine.api))?,
-        service("nbd-replica", &["replica", &machine.name], node_http)?,
+    disks::forget_removed(layout, &mut progress)?;
+    let machine = progress.machine.clone().context("this is no machine")?;
+    let mut services = vec![
+        service(layout, "nbd-lb", &["lb"], machine.address(machine.http))?,
+        service(layout, "nbd-control", &["control"], machine.address(machine.api))?,
     ];
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.context("start the runtime")?;
-    let result = runtime.block_on(async {
+    for node in machine.nodes() {
+        services.push(node_service(layout, &node)?);
+    }
+    let (added, further) = mpsc::channel(DISKS_MAX.into());
+    let ending = Ending { layout: layout.clone(), progress, new_dirs: new_dirs.to_vec(), added };
+    block_on(async {
         if layout.uses_systemd() {
-            let serves = start_units(machine, &services, majority).await?;
-            return finish(layout, machine, progress, serves).await;
+            return ending.run(start_units(&machine, &services, majority).await?).await;
         }
         machine.check_ports(None)?;
         let welcome = async {
-            let serves = serving(&services, majority).await;
-            finish(layout, machine, progress, serves).await?;
+            ending.run(serving(&services, majority).await).await?;
             print_out("Press Ctrl-C to stop this machine. The same command starts it again.\n");
             Ok(())
         };
-        up::machine::run(&services, welcome).await
-    });
+        up::machine::run(&services, further, welcome).await
+    })
+}
+
+/// Waits until the node of a new disk runs.
+pub(super) fn wait_for_node(node: &Node) -> Result<(), Failure> {
+    let units = [systemd::node_unit(node)];
+    block_on(async { timeout(START_TIMEOUT, listening(node)).await.map_err(|_| idle(&units)) })
+}
+
+fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.context("start the runtime")?;
+    let result = runtime.block_on(work);
     // A request for the summary must not delay Ctrl-C.
     runtime.shutdown_background();
     result
 }
 
-async fn start_units(
-    machine: &Machine,
-    services: &[MachineService; 3],
-    majority: Majority,
-) -> Result<bool, Failure> {
-    let units = systemd::units(machine);
-    let enabled = systemd::enable(&units);
-    if let Some(missing) = MissingDisk::detect(&machine.data_dir, Some(&machine.node()?)) {
-        return Err(Failure::new(UNAVAILABLE, missing.to_string()));
-    }
-    enabled?;
-    timeout(START_TIMEOUT, serving(services, majority)).await.map_err(|_| {
-        Failure::new(UNAVAILABLE, "the services are enabled, but do not serve yet")
-            .hint(format!("see why with `journalctl -u {}`", units.join(" -u ")))
-    })
+fn service(
+    layout: &Layout,
+    program: &'static str,
+    files: &[&str],
+    http: String,
+) -> anyhow::Result<MachineService> {
+    let variables = settings::variables(layout, files)?;
+    Ok(MachineService { name: program.to_owned(), program, variables, http })
 }
 
-/// Returns `false` if only the node runs, and the majority may be missing.
-async fn serving([balancer, control, node]: &[MachineService; 3], majority: Majority) -> bool {
-    let began = Instant::now();
+fn node_service(layout: &Layout, node: &Node) -> anyhow::Result<MachineService> {
+    let [_, _, http] = node.addresses();
+    let service = service(layout, "nbd-replica", &["replica", &node.name], http)?;
+    let name = if node.number == 1 { service.name } else { systemd::node_unit(node) };
+    Ok(MachineService { name, ..service })
+}
+
+async fn start_units(
+    machine: &Machine,
+    services: &[MachineService],
+    majority: Majority,
+) -> Result<bool, Failure> {
+    let (units, nodes) = (systemd::units(machine), machine.nodes());
+    let enabled = systemd::enable(&units);
+    let detect = |node: &Node| MissingDisk::detect(&node.data_dir, node.id().ok().as_ref());
+    let missing = Vec::from_iter(nodes.iter().filter_map(detect));
+    if let Some(first) = missing.first().filter(|_| missing.len() == nodes.len()) {
+        return Err(Failure::new(UNAVAILABLE, first.to_string()));
+    }
+    for disk in missing {
+        print_err(&format!("warning: {disk}"));
+    }
+    enabled?;
+    timeout(START_TIMEOUT, serving(services, majority)).await.map_err(|_| idle(&units))
+}
+
+fn idle(units: &[String]) -> Failure {
+    Failure::new(UNAVAILABLE, "the services are enabled, but do not serve yet")
+        .hint(format!("see why with `journalctl -u {}`", units.join(" -u ")))
+}
+
+/// Returns `false` if only nodes run, and the majority may be missing. The nodes come last in
+/// `services`. A failed disk delays the result, but does not prevent it.
+async fn serving(services: &[MachineService], majority: Majority) -> bool {
+    let (began, (front, nodes)) = (Instant::now(), services.split_at(2));
     loop {
-        let has_node = is_ready(&node.http).await
-            || (began.elapsed() >= CATCH_UP_GRACE
-                && Connector::default().connect(&node.http).await.is_ok());
-        if has_node && is_ready(&balancer.http).await && is_ready(&control.http).await {
+        let is_late = began.elapsed() >= CATCH_UP_GRACE;
+        let mut has_nodes = are_ready(nodes).await;
+        for node in nodes.iter().filter(|_| is_late) {
+            has_nodes |= Connector::default().connect(&node.http).await.is_ok();
+        }
+        if has_nodes && are_ready(front).await {
             return true;
         }
-        if has_node && majority == Majority::MayBeMissing && began.elapsed() >= CATCH_UP_GRACE {
+        if has_nodes && majority == Majority::MayBeMissing && is_late {
             return false;
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn finish(
-    layout: &Layout,
-    machine: &Machine,
-    progress: &Progress,
-    serves: bool,
-) -> Result<(), Failure> {
-    let (layout, machine, mut progress) = (layout.clone(), machine.clone(), progress.clone());
-    let task = tokio::task::spawn_blocking(move || -> Result<(), Failure> {
-        if !serves {
-            print_out(&summary::without_majority(&layout, &machine, &progress));
+async fn are_ready(services: &[MachineService]) -> bool {
+    for service in services {
+        if !is_ready(&service.http).await {
+            return false;
+        }
+    }
+    true
+}
+
+async fn listening(node: &Node) {
+    let [_, _, http] = node.addresses();
+    while Connector::default().connect(&http).await.is_err() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// What follows the start of the services: new disks, and the summary.
+struct Ending {
+    layout: Layout,
+    progress: Progress,
+    new_dirs: Vec<PathBuf>,
+    /// Starts a node in the foreground.
+    added: mpsc::Sender<MachineService>,
+}
+
+impl Ending {
+    async fn run(mut self, serves: bool) -> Result<(), Failure> {
+        tokio::task::spawn_blocking(move || self.finish(serves)).await.context("end the setup")?
+    }
+
+    fn finish(&mut self, serves: bool) -> Result<(), Failure> {
+        let added = self.add_disks();
+        let Self { layout, progress, .. } = self;
+        let machine = &progress.machine.clone().context("this is no machine")?;
+        if serves {
+            print_out(&summary::of_machine(layout, machine, progress)?);
+        } else {
+            print_out(&summary::without_majority(layout, machine, progress));
+        }
+        if serves && progress.stage < Stage::Finished {
+            progress.save(layout, Stage::Finished)?;
+        }
+        match added.map_err(|it| it.note("the machine runs without that disk")) {
+            // A failure would stop the other disks too.
+            Err(failure) if !layout.uses_systemd() => {
+                failure.lines().for_each(|line| print_err(&line));
+                Ok(())
+            }
+            added => added,
+        }
+    }
+
+    fn add_disks(&mut self) -> Result<(), Failure> {
+        let Self { layout, progress, new_dirs, added } = self;
+        let Some(machine) = progress.machine.as_ref().filter(|_| !new_dirs.is_empty()) else {
             return Ok(());
+        };
+        let nodes = disks::plan(layout, machine, progress.cluster_id.as_deref(), new_dirs)?;
+        disks::check_level(layout)?;
+        for node in &nodes {
+            disks::add(layout, progress, node)?;
+            if !layout.uses_systemd() {
+                added.blocking_send(node_service(layout, node)?).context("start the node")?;
+            }
         }
-        print_out(&summary::of_machine(&layout, &machine, &progress)?);
-        if progress.stage < Stage::Finished {
-            progress.save(&layout, Stage::Finished)?;
-        }
-        Ok(())
-    });
-    task.await.context("print the summary")?
+        nodes.iter().try_for_each(wait_for_node)
+    }
 }

@@ -9,32 +9,24 @@ use nbd_net::own_address::NAT_ADDRESS_ENV;
 
 use super::layout::Layout;
 use super::machine::Machine;
+use super::node::Node;
 use super::progress::Progress;
 use super::{env_file, files, systemd};
 
 const DATA_DIR: &str = "NBD_DATA_DIR";
 const REQUIRE_ENCRYPTED_DISK: &str = "NBD_REQUIRE_ENCRYPTED_DISK";
 
-/// Writes the variables of the three services. `join.env` is last, because it lets the units start.
+/// Writes the variables of the services. `join.env` is last, because it lets the units start.
 pub(super) fn write_services(
     layout: &Layout,
     machine: &Machine,
     progress: &Progress,
 ) -> Result<()> {
     let tls = |holder: &str| ("NBD_TLS", text(&layout.tls().join(holder)));
-    let [nbd_port, grpc_port, http_port] = machine.node_ports.map(|port| port.to_string());
-    let mut node = vec![
-        ("NBD_NODE", machine.name.clone()),
-        (DATA_DIR, text(&machine.data_dir)),
-        ("NBD_WAIT_FOR_DATA", "true".to_owned()),
-        ("NBD_ADVERTISE", machine.host.clone()),
-        ("NBD_NODE_NBD_PORT", nbd_port),
-        ("NBD_NODE_GRPC_PORT", grpc_port),
-        ("NBD_NODE_HTTP_PORT", http_port),
-        tls(&machine.name),
-    ];
-    node.extend(machine.zone.clone().map(|zone| ("NBD_ZONE", zone)));
-    node.extend(machine.require_encrypted_disk.map(|it| (REQUIRE_ENCRYPTED_DISK, it.to_string())));
+    let nodes = machine.nodes();
+    for node in &nodes {
+        env_file::update(&layout.env_file(&node.name), &node_variables(layout, machine, node))?;
+    }
     let mut balancer = vec![
         ("NBD_LB_NAME", machine.name.clone()),
         ("NBD_LB_NBD", machine.listen_address(machine.nbd)),
@@ -58,9 +50,8 @@ pub(super) fn write_services(
         // Ctrl-C must not wait for clients to leave.
         balancer.push(("NBD_LB_DRAIN_DEADLINE", "0s".to_owned()));
     }
-    let [_, grpc, _] = machine.node_addresses();
     let join = vec![
-        ("NBD_JOIN", own_first(Some(grpc), &progress.nodes).join(",")),
+        ("NBD_JOIN", own_first(nodes.iter().map(Node::grpc), &progress.nodes).join(",")),
         ("NBD_CLUSTER", progress.cluster.clone()),
         ("NBD_CLUSTER_ID", progress.cluster_id.clone().context("the cluster has no ID")?),
         ("NBD_SETUP_MACHINE", machine.name.clone()),
@@ -68,9 +59,26 @@ pub(super) fn write_services(
         // The page /sessions is open, although all clients need a certificate.
         ("NBD_HIDE_VOLUME_NAMES", "true".to_owned()),
     ];
-    let all =
-        [(machine.name.as_str(), node), ("lb", balancer), ("control", control), ("join", join)];
+    let all = [("lb", balancer), ("control", control), ("join", join)];
     all.iter().try_for_each(|(name, variables)| env_file::update(&layout.env_file(name), variables))
+}
+
+fn node_variables(layout: &Layout, machine: &Machine, node: &Node) -> Vec<(&'static str, String)> {
+    let [nbd_port, grpc_port, http_port] = node.ports.map(|port| port.to_string());
+    let mut variables = vec![
+        ("NBD_NODE", node.name.clone()),
+        (DATA_DIR, text(&node.data_dir)),
+        ("NBD_WAIT_FOR_DATA", "true".to_owned()),
+        ("NBD_ADVERTISE", machine.host.clone()),
+        ("NBD_NODE_NBD_PORT", nbd_port),
+        ("NBD_NODE_GRPC_PORT", grpc_port),
+        ("NBD_NODE_HTTP_PORT", http_port),
+        ("NBD_TLS", text(&node.tls(layout))),
+    ];
+    let encrypted = machine.require_encrypted_disk;
+    variables.extend(machine.zone.clone().map(|zone| ("NBD_ZONE", zone)));
+    variables.extend(encrypted.map(|it| (REQUIRE_ENCRYPTED_DISK, it.to_string())));
+    variables
 }
 
 /// Writes how `nbdctl` and the units of clients reach the cluster. `init` has no `enrolled`.
@@ -116,20 +124,28 @@ pub(super) fn write_access(
 /// operator's other files stay, such as the keys of backups and of encrypted volumes.
 pub(super) fn remove(layout: &Layout, machine: Option<&Machine>) -> Result<()> {
     if let Some(machine) = machine {
-        for name in ["join", "lb", "control", &machine.name] {
+        for name in ["join", "lb", "control"] {
             files::remove(&layout.env_file(name))?;
         }
+        machine.all_nodes().iter().try_for_each(|node| remove_node(layout, node))?;
         for service in ["lb", "control"] {
             files::remove_tree(&layout.service_state(service))?;
         }
     }
     if layout.uses_systemd() {
-        systemd::remove_drop_ins(machine)?;
+        systemd::remove_drop_ins(machine.is_some())?;
     } else if machine.is_some() {
         files::remove_if_empty(&layout.state.join("state"));
     }
     files::remove(&layout.token_file())?;
     files::remove(&layout.nbdctl_file())
+}
+
+pub(super) fn remove_node(layout: &Layout, node: &Node) -> Result<()> {
+    if layout.uses_systemd() {
+        systemd::remove_drop_in(&systemd::node_unit(node))?;
+    }
+    files::remove(&layout.env_file(&node.name))
 }
 
 /// The variables of `join.env` and of the files `names`. The last value of a variable counts.
@@ -151,8 +167,9 @@ pub(super) fn requires_encrypted_disk(layout: &Layout, node: &str) -> Result<boo
     Ok(found.is_some_and(|(_, value)| value != "false"))
 }
 
-fn own_first(own: Option<String>, all: &[String]) -> Vec<String> {
-    let others = all.iter().filter(|address| Some(*address) != own.as_ref());
+fn own_first(own: impl IntoIterator<Item = String>, all: &[String]) -> Vec<String> {
+    let own = Vec::from_iter(own);
+    let others = all.iter().filter(|address| !own.contains(address));
     own.iter().chain(others).cloned().collect()
 }
 

@@ -13,24 +13,24 @@ use nbd_tls::Reason;
 
 use super::layout::Layout;
 use super::machine::Machine;
+use super::node::Node;
 use super::progress::{Progress, Stage};
-use crate::data_dir::stored_map;
 use crate::failure::Failure;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// The cluster has the node, or nothing says otherwise.
+    /// The cluster has a node of the machine, or nothing says otherwise.
     Member,
-    /// The cluster has no other node.
+    /// The cluster has no other machine.
     Alone,
     /// The node has never entered the cluster, but it may have got certificates.
     Unregistered,
     /// The cluster tells this machine nothing any more. It may have removed the node, but a shard
     /// may also wait for the node's data.
     Revoked,
-    /// The cluster has removed the node.
+    /// The cluster has removed all nodes of the machine.
     Out,
 }
 
@@ -45,24 +45,32 @@ pub(super) fn of(
         // No service of this cluster has ever run.
         return Ok(Standing::Out);
     }
-    let node = machine.node()?;
-    let stored = stored_map(&machine.data_dir);
+    let stored = machine.stored_map();
     let asked = ask_nodes(layout, machine, progress, stored.as_ref())?;
     let map = stored.into_iter().chain(asked).max_by_key(|map| map.version);
-    Ok(match map {
-        Some(map) if !is_unfinished && map.is_removed(&node) => Standing::Out,
-        _ if is_revoked(layout, &machine.name, &[]) => Standing::Revoked,
-        Some(map) if map.nodes.keys().eq([&node]) => Standing::Alone,
-        Some(map) if map.nodes.contains_key(&node) => Standing::Member,
+    let is_own = |node| progress.has_disk(node);
+    let has_left = |map: &ClusterMap| {
+        machine.nodes().iter().all(|node| node.is_removed(map))
+            && !map.nodes.keys().any(|node| progress.has_disk(node))
+    };
+    Ok(match &map {
+        Some(map) if !is_unfinished && has_left(map) => Standing::Out,
+        _ if is_revoked(layout, machine, &[]) => Standing::Revoked,
+        Some(map) if map.nodes.keys().all(is_own) => Standing::Alone,
+        Some(map) if map.nodes.keys().any(is_own) => Standing::Member,
         _ if is_unfinished => Standing::Unregistered,
         _ => Standing::Member,
     })
 }
 
-/// Whether the certificate of `node` is known to be revoked. A revoked machine learns no news, so
-/// this presents the certificate to the known control APIs, and to the `further` ones.
-pub(super) fn is_revoked(layout: &Layout, node: &str, further: &[String]) -> bool {
-    let Ok(tls) = Tls::open(&layout.tls().join(node)) else { return false };
+/// Whether the certificates of all nodes are known to be revoked. A revoked machine learns no news,
+/// so this presents them to the known control APIs, and to the `further` ones.
+pub(super) fn is_revoked(layout: &Layout, machine: &Machine, further: &[String]) -> bool {
+    machine.nodes().iter().all(|node| is_node_revoked(layout, node, further))
+}
+
+fn is_node_revoked(layout: &Layout, node: &Node, further: &[String]) -> bool {
+    let Ok(tls) = Tls::open(&node.tls(layout)) else { return false };
     if tls.certificate().is_some_and(|own| tls.is_revoked(&own)) {
         return true;
     }
@@ -94,11 +102,15 @@ fn ask_nodes(
     progress: &Progress,
     stored: Option<&ClusterMap>,
 ) -> Result<Option<ClusterMap>, Failure> {
-    let Ok(tls) = Tls::open(&layout.tls().join(&machine.name)) else { return Ok(None) };
+    // The cluster does not answer a removed disk.
+    let staying =
+        machine.nodes().into_iter().find(|it| !stored.is_some_and(|map| it.is_removed(map)));
+    let node = staying.unwrap_or_else(|| machine.main_node());
+    let Ok(tls) = Tls::open(&node.tls(layout)) else { return Ok(None) };
     let nodes = stored.iter().flat_map(|map| map.nodes.values());
     let join = progress.join(&Vec::from_iter(nodes.map(|it| it.addresses.grpc.clone())))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("start the runtime")?;
-    let found = runtime.block_on(join.ask(Some(tls), OwnRole::Node(machine.node()?)));
+    let found = runtime.block_on(join.ask(Some(tls), OwnRole::Node(node.id()?)));
     Ok(found.ok().map(|found| found.map))
 }

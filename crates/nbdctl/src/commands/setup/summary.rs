@@ -1,5 +1,6 @@
 //! What `init` and `join` print at their end.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use nbd_model::ClusterMap;
 use super::first_start::REPLICAS;
 use super::layout::Layout;
 use super::machine::Machine;
+use super::node::Node;
 use super::progress::{Progress, Stage};
 use super::standing;
 use crate::api::{ApiFlags, Client, Settings, requests};
@@ -39,22 +41,23 @@ pub(super) fn of_machine(
     progress: &Progress,
 ) -> Result<String, Failure> {
     let client = Client::new(Settings::load(&ApiFlags::only_file(layout.nbdctl_file()))?);
-    let Machine { name, host, data_dir, .. } = machine;
+    let (Machine { name, host, .. }, nodes) = (machine, machine.nodes());
     let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
-    let is_on_root = device(data_dir) == device(Path::new("/"));
+    let on_root = |node: &Node| device(&node.data_dir) == device(Path::new("/"));
+    let dirs = Vec::from_iter(nodes.iter().map(|node| node.data_dir.display().to_string()));
     let place = format!(
         "Cluster {} runs on {name} ({host}), with TLS. Its data is in {}{}.{}",
         progress.cluster,
-        data_dir.display(),
-        if is_on_root { ", on the root file system" } else { "" },
-        data_limit(data_dir).unwrap_or_default()
+        dirs.join(", "),
+        if nodes.iter().all(on_root) { ", on the root file system" } else { "" },
+        nodes.iter().find_map(|node| data_limit(&node.data_dir)).unwrap_or_default()
     );
     let (api, nbdctl) = (machine.address(machine.api), nbdctl(layout));
     let console =
         format!("Console: https://{api}/console (log in with `{nbdctl} token create admin me`)");
     let is_new = progress.stage < Stage::Finished;
     if is_new && progress.is_founder() {
-        wait_for_registration(data_dir);
+        wait_for_registration(&machine.main_node().data_dir);
         let token = invite_machines(&client)?;
         return Ok(format!(
             "{place}\nIt keeps ONE copy until three machines have joined. Within 1 hour, run this \
@@ -63,14 +66,17 @@ pub(super) fn of_machine(
         ));
     }
     // Machines that join at the same time have not seen each other before.
-    let nodes = || client.ask(&requests::nodes()).ok().map(|page| page.items.len());
-    if is_new && nodes() >= Some(usize::from(REPLICAS)) {
+    let machines = || {
+        let nodes = client.ask(&requests::nodes()).ok()?.items.into_iter();
+        Some(BTreeSet::from_iter(nodes.map(|node| node.machine.unwrap_or(node.node))).len())
+    };
+    if is_new && machines() >= Some(usize::from(REPLICAS)) {
         wait_for_copies(&client);
     }
     let health = client.ask(&requests::health()).ok();
     let is_served = health.as_ref().is_some_and(|health| health.status != HealthStatus::Down);
     let is_removed = health.as_ref().is_some_and(|health| health.removal().is_some());
-    if is_removed || (!is_served && standing::is_revoked(layout, name, &[])) {
+    if is_removed || (!is_served && standing::is_revoked(layout, machine, &[])) {
         return Ok(after_removal(machine, progress));
     }
     let survives = match health.and_then(|health| health.survives) {
@@ -82,11 +88,11 @@ pub(super) fn of_machine(
 }
 
 pub(super) fn without_majority(layout: &Layout, machine: &Machine, progress: &Progress) -> String {
-    if standing::is_revoked(layout, &machine.name, &[]) {
+    if standing::is_revoked(layout, machine, &[]) {
         return after_removal(machine, progress);
     }
     let (Machine { name, host, .. }, nbdctl) = (machine, nbdctl(layout));
-    let [_, grpc, _] = machine.node_addresses();
+    let grpc = machine.main_node().grpc();
     format!(
         "{name} ({host}) runs, and waits for the other machines of cluster {}.\n\
          On each one with a new address, run: nbdctl join --advertise ADDRESS --peer {grpc}\n\
@@ -108,10 +114,18 @@ fn after_removal(machine: &Machine, progress: &Progress) -> String {
 
 /// A further line, if the node cannot use its whole disk.
 fn data_limit(data_dir: &Path) -> Option<String> {
-    let limit = human::amount(FileDisk::open(data_dir).ok()?.data_limit().ok()??);
+    // Opening would create a missing directory.
+    let disk = data_dir.is_dir().then(|| FileDisk::open(data_dir))?;
+    let limit = human::amount(disk.ok()?.data_limit().ok()??);
     Some(format!(
         "\nA file there holds only {limit}. The rest of the disk needs XFS, and no `ulimit -f`."
     ))
+}
+
+pub(super) fn of_disk(layout: &Layout, node: &Node) -> String {
+    let state = if layout.uses_systemd() { "runs" } else { "starts with this machine" };
+    let limit = data_limit(&node.data_dir).unwrap_or_default();
+    format!("{} {state}. Its data is in {}.{limit}\n", node.name, node.data_dir.display())
 }
 
 pub(super) fn of_client(layout: &Layout, kind: InvitationKind, progress: &Progress) -> String {

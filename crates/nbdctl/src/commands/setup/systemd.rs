@@ -11,9 +11,13 @@ use nbd_api_client::SERVER_ENV;
 use super::files::{self, Account};
 use super::layout::Layout;
 use super::machine::Machine;
+use super::node::Node;
 use crate::failure::Failure;
 
 pub(super) const USER: &str = "cinderblock";
+
+const BALANCER: &str = "nbd-lb";
+const CONTROL: &str = "nbd-control";
 
 const UNITS: &str = "/etc/systemd/system";
 
@@ -83,12 +87,16 @@ pub(super) fn is_active(unit: &str) -> Result<bool> {
     Ok(!matches!(state.as_str(), "inactive" | "failed"))
 }
 
-pub(super) fn units(machine: &Machine) -> [String; 3] {
-    ["nbd-lb".to_owned(), "nbd-control".to_owned(), format!("nbd-replica@{}", machine.name)]
+pub(super) fn node_unit(node: &Node) -> String {
+    format!("nbd-replica@{}", node.name)
+}
+
+pub(super) fn units(machine: &Machine) -> Vec<String> {
+    let nodes = machine.nodes();
+    [BALANCER, CONTROL].map(str::to_owned).into_iter().chain(nodes.iter().map(node_unit)).collect()
 }
 
 pub(super) fn configure_machine(layout: &Layout, machine: &Machine) -> Result<()> {
-    let [balancer, control, node] = units(machine);
     let tls = layout.tls().display().to_string();
     let hide_admins = format!(
         "# Each of these certificates could get the CA's key.\n\
@@ -101,12 +109,15 @@ pub(super) fn configure_machine(layout: &Layout, machine: &Machine) -> Result<()
          ExecStartPre=/bin/sh -c 'test -d {tls} || \
          (echo Waiting for the disk with {tls}.; sleep 5; exit 1)'\n"
     );
-    let data_dir = fs::canonicalize(&machine.data_dir).context("cannot find the data directory")?;
-    write_drop_in(&node, &format!("{}{hide_admins}", data_access(&data_dir)))?;
-    write_drop_in(&balancer, &format!("{wait}{hide_admins}"))?;
+    for node in machine.nodes() {
+        // A missing disk must not stop the others.
+        let data_dir = fs::canonicalize(&node.data_dir).unwrap_or_else(|_| node.data_dir.clone());
+        write_drop_in(&node_unit(&node), &format!("{}{hide_admins}", data_access(&data_dir)))?;
+    }
+    write_drop_in(BALANCER, &format!("{wait}{hide_admins}"))?;
     write_drop_in("nbd-lb-takeover", &hide_admins)?;
     write_drop_in("nbd-balance", &hide_admins)?;
-    write_drop_in(&control, &wait)
+    write_drop_in(CONTROL, &wait)
 }
 
 /// The operator's `.env` files override these variables.
@@ -123,16 +134,19 @@ pub(super) fn configure_clients(
     write_drop_in("nbd-attach", &lines(attach))
 }
 
-/// Undoes [`configure_machine`] and [`configure_clients`].
-pub(super) fn remove_drop_ins(machine: Option<&Machine>) -> Result<()> {
-    let others = ["nbd-lb-takeover", "nbd-balance", "nbd-backup", "nbd-docker", "nbd-attach"]
-        .map(str::to_owned);
-    for unit in machine.into_iter().flat_map(units).chain(others) {
-        let directory = drop_ins_of(&unit);
-        files::remove(&directory.join(DROP_IN))?;
-        files::remove_if_empty(&directory);
-    }
+/// Undoes [`configure_machine`] and [`configure_clients`], except for the nodes.
+pub(super) fn remove_drop_ins(is_machine: bool) -> Result<()> {
+    let others = ["nbd-lb-takeover", "nbd-balance", "nbd-backup", "nbd-docker", "nbd-attach"];
+    let own = [BALANCER, CONTROL].into_iter().filter(|_| is_machine);
+    own.chain(others).try_for_each(remove_drop_in)?;
     systemctl(&["daemon-reload"], &[])
+}
+
+pub(super) fn remove_drop_in(unit: &str) -> Result<()> {
+    let directory = drop_ins_of(unit);
+    files::remove(&directory.join(DROP_IN))?;
+    files::remove_if_empty(&directory);
+    Ok(())
 }
 
 /// Starts the units now, and at each boot.

@@ -6,8 +6,9 @@ use std::{env, fs};
 
 use anyhow::Context as _;
 use nbd_service::shutdown::{Hangup, StopSignals};
+use tokio::sync::mpsc;
 
-use super::supervisor::ServiceEvent;
+use super::supervisor::{ServiceEvent, Supervisor};
 use super::{print_err, print_out, processes};
 use crate::failure::{FAILED, Failure};
 
@@ -17,6 +18,8 @@ const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(50);
 /// A service that takes its settings from variables.
 #[derive(Debug)]
 pub(crate) struct MachineService {
+    /// The prefix of its lines in the log.
+    pub(crate) name: String,
     pub(crate) program: &'static str,
     /// The last value of a name counts.
     pub(crate) variables: Vec<(String, String)>,
@@ -24,21 +27,32 @@ pub(crate) struct MachineService {
     pub(crate) http: String,
 }
 
-/// Runs the load balancer, the control API and the node, until a signal arrives or `welcome` fails.
-/// Must be polled on the main thread.
+/// Runs the load balancer, the control API and the nodes, until a signal arrives or `welcome`
+/// fails. Nodes that come `further` start too. Must be polled on the main thread.
 pub(crate) async fn run(
-    services: &[MachineService; 3],
+    services: &[MachineService],
+    mut further: mpsc::Receiver<MachineService>,
     welcome: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
     let mut signals = StopSignals::install().context("watch for signals")?;
     let mut hangup = Hangup::install().context("watch for signals")?;
-    let mut supervisor =
-        processes::start_installed(&installed_path()?, services, SHUTDOWN_DEADLINE);
-    let describe = |index: usize, reason: &str| format!("{}: {reason}", services[index].program);
+    let (nbdctl, (mut supervisor, handles)) = (installed_path()?, Supervisor::new(services.len()));
+    for (service, handle) in services.iter().zip(handles) {
+        processes::start_installed(&nbdctl, service, SHUTDOWN_DEADLINE, handle);
+    }
+    let mut names = Vec::from_iter(services.iter().map(|service| service.name.clone()));
     let report_exits = async {
         loop {
-            if let (index, ServiceEvent::Exited(Err(reason))) = supervisor.next().await {
-                print_err(&describe(index, &reason));
+            tokio::select! {
+                Some(node) = further.recv() => {
+                    processes::start_installed(&nbdctl, &node, SHUTDOWN_DEADLINE, supervisor.add());
+                    names.push(node.name);
+                }
+                (index, event) = supervisor.next() => {
+                    if let ServiceEvent::Exited(Err(reason)) = event {
+                        print_err(&format!("{}: {reason}", names[index]));
+                    }
+                }
             }
         }
     };
@@ -55,7 +69,7 @@ pub(crate) async fn run(
         _ = signals.next() => Vec::new(),
     };
     result?;
-    let reasons: Vec<_> = failures.iter().map(|(index, why)| describe(*index, why)).collect();
+    let reasons = Vec::from_iter(failures.iter().map(|(at, why)| format!("{}: {why}", names[*at])));
     if reasons.is_empty() { Ok(()) } else { Err(Failure::new(FAILED, reasons.join("; "))) }
 }
 

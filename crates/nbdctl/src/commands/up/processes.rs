@@ -96,14 +96,15 @@ pub(super) fn start(plan: &Plan, restart: bool) -> Result<Supervisor, Failure> {
     Ok(supervise_all(setups.collect()))
 }
 
-/// Like [`start`], for the services of one machine. Each start runs the file `nbdctl` anew.
+/// Like [`start`], for one service of a machine. Each start runs the file `nbdctl` anew.
 pub(super) fn start_installed(
     nbdctl: &Path,
-    services: &[MachineService],
+    service: &MachineService,
     shutdown_deadline: Duration,
-) -> Supervisor {
-    let setups = services.iter().map(|service| ProcessConfig {
-        name: service.program.to_owned(),
+    handle: ServiceHandle,
+) {
+    let setup = ProcessConfig {
+        name: service.name.clone(),
         nbdctl: nbdctl.to_owned(),
         service: service.program,
         flags: Vec::new(),
@@ -113,8 +114,8 @@ pub(super) fn start_installed(
         log_format: LogFormat::Json,
         shutdown_deadline,
         restart: true,
-    });
-    supervise_all(setups.collect())
+    };
+    tokio::spawn(supervise(setup, handle));
 }
 
 fn supervise_all(setups: Vec<ProcessConfig>) -> Supervisor {

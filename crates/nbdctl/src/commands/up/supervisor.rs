@@ -64,6 +64,7 @@ pub(super) enum ServiceState {
 #[derive(Debug)]
 pub(super) struct Supervisor {
     services: Vec<Supervised>,
+    sender: mpsc::Sender<(usize, ServiceEvent)>,
     reports: mpsc::Receiver<(usize, ServiceEvent)>,
 }
 
@@ -110,21 +111,21 @@ impl Supervisor {
     /// Creates a supervisor for `count` services, and a handle for each service.
     pub(super) fn new(count: usize) -> (Self, Vec<ServiceHandle>) {
         let (sender, reports) = mpsc::channel(count * EVENTS_PER_SERVICE);
-        let (mut services, mut handles) = (Vec::new(), Vec::new());
-        for index in 0..count {
-            let (phase, receiver) = watch::channel(Phase::Run);
-            services.push(Supervised { phase, state: ServiceState::Starting, pid: None });
-            handles.push(ServiceHandle { index, phase: receiver, reports: sender.clone() });
-        }
-        (Self { services, reports }, handles)
+        let mut supervisor = Self { services: Vec::new(), sender, reports };
+        let handles = (0..count).map(|_| supervisor.add()).collect();
+        (supervisor, handles)
+    }
+
+    /// Returns the handle of one more service.
+    pub(super) fn add(&mut self) -> ServiceHandle {
+        let (index, (phase, receiver)) = (self.services.len(), watch::channel(Phase::Run));
+        self.services.push(Supervised { phase, state: ServiceState::Starting, pid: None });
+        ServiceHandle { index, phase: receiver, reports: self.sender.clone() }
     }
 
     /// Waits for the next event, and updates the state of its service.
     pub(super) async fn next(&mut self) -> (usize, ServiceEvent) {
-        let Some((index, event)) = self.reports.recv().await else {
-            // All services have exited and reported it.
-            return std::future::pending().await;
-        };
+        let (index, event) = self.reports.recv().await.expect("the supervisor has a sender");
         let service = &mut self.services[index];
         service.state = match &event {
             ServiceEvent::Started(pid) => {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use nbd_testkit::process::{GroupGuard, Signal, send_signal};
-use nbd_testkit::{binary, free_port, nbdctl, nbdctl_at, noise, wait_until};
+use nbd_testkit::{binary, free_port, free_ports_at, nbdctl, nbdctl_at, noise, wait_until};
 use serde_json::Value;
 
 use super::clock;
@@ -156,6 +156,26 @@ impl Machine {
             arguments: Vec::new(),
             process: None,
         }
+    }
+
+    /// Like [`Self::new`], with the ports for this many disks.
+    pub(crate) fn for_disks(root: &Path, name: &str, disks: u16) -> Self {
+        let (mut machine, base) =
+            (Self::new(root, name), free_ports_at(&Vec::from_iter(0..3 * disks)));
+        machine.other_ports[1..].copy_from_slice(&[base, base + 1, base + 2]);
+        machine
+    }
+
+    /// The directory of a disk, which the loss of the system disk spares.
+    pub(crate) fn disk(&self, number: u8) -> PathBuf {
+        self.dir.with_extension(format!("nvme{number}"))
+    }
+
+    /// Like [`Self::start_with`], with `--data-dir` for each of these disks.
+    pub(crate) fn start_with_disks(&mut self, arguments: &[&str], disks: &[u8]) {
+        let flags = disks.iter().map(|disk| format!("--data-dir={}", self.disk(*disk).display()));
+        self.arguments = arguments.iter().map(|&word| word.to_owned()).chain(flags).collect();
+        self.start();
     }
 
     /// The first machine of the cluster `prod`.

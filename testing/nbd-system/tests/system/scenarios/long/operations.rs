@@ -33,6 +33,11 @@ fn joined_machines_return_with_their_data_disks() {
 }
 
 #[test]
+fn machines_with_several_disks_lose_add_and_remove_them() {
+    run("several-disks");
+}
+
+#[test]
 fn one_copied_program_sets_machines_up_and_cleans_them() {
     run("leave");
 }
