@@ -17,7 +17,7 @@ use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
 
 pub use self::reserve::ReservePercent;
-pub use crate::placement::copy_rate::CopyRate;
+use crate::placement::copy_rate::CopyRate;
 pub use crate::repair::scrub::pace::ScrubRate;
 
 /// Command line of `nbd-replica`. Environment variables can replace the flags.
@@ -190,10 +190,10 @@ pub struct Tuning {
           action = clap::ArgAction::Set)]
     pub local_reads: bool,
 
-    /// Maximum rate at which new or lagging replicas copy data to catch up. At least 1MiB. `auto`
-    /// is this node's share of `nbdctl cluster set --copy-rate`.
-    #[arg(long, env = "NBD_RESYNC_BYTES_PER_SECOND", default_value = "auto", value_name = "SIZE")]
-    pub resync_bytes_per_second: CopyRate,
+    /// Maximum rate at which new or lagging replicas copy data to catch up. At least 1MiB. 0
+    /// means this node's share of `nbdctl cluster set --copy-rate`.
+    #[arg(long, env = "NBD_RESYNC_BYTES_PER_SECOND", default_value = "0", value_name = "SIZE")]
+    pub resync_bytes_per_second: ByteSize,
 
     /// Rate at which the shards that this node leads copy data to flatten volumes.
     #[arg(
@@ -625,8 +625,8 @@ fn check_sizes(tuning: &Tuning) -> Result<(), InvalidConfig> {
     }
     let flatten = tuning.flatten_bytes_per_second;
     in_range("--flatten-bytes-per-second", flatten, MIB, u64::MAX, "at least 1MiB")?;
-    let resync = ByteSize::new(tuning.resync_bytes_per_second.at_start());
-    in_range("--resync-bytes-per-second", resync, MIB, u64::MAX, "at least 1MiB")
+    let resync = ByteSize::new(CopyRate::from(tuning.resync_bytes_per_second).at_start());
+    in_range("--resync-bytes-per-second", resync, MIB, u64::MAX, "0, or at least 1MiB")
 }
 
 /// Prints the effective settings: the cluster as a `cluster.toml`, then the settings of this node.

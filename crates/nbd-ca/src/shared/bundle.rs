@@ -288,7 +288,7 @@ mod tests {
         assert!(new_key_works(&mut cluster));
         cluster.revoke(&stolen.identity.serial).unwrap();
         assert!(new_key_works(&mut cluster));
-        cluster.note_removals([(NODE, 1, true)].into_iter(), &[]);
+        cluster.note_removals([(NODE, 1, true)].into_iter());
         assert!(!new_key_works(&mut cluster));
     }
 

@@ -106,10 +106,16 @@ impl AccessRecord {
     /// Revokes the nodes that have left since the last call, and returns their names. Each item is
     /// a removed node's name, its data directory, and whether that name is still out of the map.
     ///
-    /// A machine is revoked once it has none of the `remaining` nodes.
-    ///
     /// A successor gets its certificates before it enters the map, so a removal counts only once.
     pub fn note_removals<'a>(
+        &mut self,
+        removed: impl Iterator<Item = (&'a str, u128, bool)>,
+    ) -> Vec<String> {
+        self.note_removals_beside(removed, &[])
+    }
+
+    /// Like [`Self::note_removals`], but a machine with one of the `remaining` nodes stays valid.
+    pub fn note_removals_beside<'a>(
         &mut self,
         removed: impl Iterator<Item = (&'a str, u128, bool)>,
         remaining: &[&str],

@@ -125,11 +125,11 @@ fn a_removal_revokes_a_machine_but_not_its_successor() {
         cluster.invite(&wish(Machine, Some("b"))).unwrap_err().to_string().contains("--replace")
     );
     let removed = || [("b", 7, true)].into_iter();
-    assert_eq!(cluster.record.note_removals(removed(), &[]), ["b"]);
+    assert_eq!(cluster.record.note_removals(removed()), ["b"]);
     assert!(["b", "lb.b", "control.b", "root.b"].iter().all(|it| cluster.record.is_revoked(it)));
     assert!(matches!(cluster.change(|record, _| record.revoke("a")), Err(Error::Refused(_))));
     cluster.add(Machine, "b");
-    assert!(cluster.record.note_removals(removed(), &[]).is_empty());
+    assert!(cluster.record.note_removals(removed()).is_empty());
     assert_eq!(cluster.record.addresses().nbd, ["a:1", "b:1"]);
 }
 
@@ -144,7 +144,7 @@ fn names_after_removals() -> [String; 3] {
     let nodes = ["b", "disk3.b", "disk2.b"];
     [1, 2, 3].map(|count| {
         let removed = nodes[..count].iter().zip(1..).map(|(node, mark)| (*node, mark, true));
-        cluster.record.note_removals(removed, &nodes[count..]);
+        cluster.record.note_removals_beside(removed, &nodes[count..]);
         let all = cluster.record.certificates().certificates.into_iter();
         let valid = all.filter(|it| it.revoked_at.is_none() && it.machine.as_deref() == Some("b"));
         Vec::from_iter(valid.map(|it| it.name)).join(" ")
@@ -341,7 +341,7 @@ fn a_machine_that_is_shut_out_keeps_no_way_in() {
     cluster.record.revoke("b").unwrap();
     assert!(matches!(cluster.join(&token, "b2", Some("b2")), Err(Error::Uninvited(_))));
     cluster.record.revoke(&certificate(&cluster.dir.path().join("c/c")).identity.serial).unwrap();
-    cluster.record.note_removals([("c", 7, true)].into_iter(), &[]);
+    cluster.record.note_removals([("c", 7, true)].into_iter());
     assert!(cluster.record.is_revoked("root.c"));
 
     let mut trust = cluster.record.trust(&cluster.ca).unwrap();
@@ -386,7 +386,7 @@ fn an_invitation_changes_the_role_or_project_of_a_name() {
         let wish = CreateInvitation { replace: true, ..wish(Client, Some(name)) };
         assert!(cluster.invite(&wish).is_err(), "{name} belongs to a machine");
     }
-    cluster.record.note_removals([("web", 7, true)].into_iter(), &[]);
+    cluster.record.note_removals([("web", 7, true)].into_iter());
     assert_eq!(certificate(&cluster.add(Client, "web")).identity.role, nbd_tls::Role::Client);
 }
 

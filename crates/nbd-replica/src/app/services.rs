@@ -172,6 +172,7 @@ impl Services {
         let live = config.live.clone();
         let nodes = Box::new(move || live.current().grpc_addresses());
         let id_search = IdSearch::following(cluster.clone(), nodes);
+        let copy_rate = CopyRate::from(config.tuning.resync_bytes_per_second);
         let identity = Arc::new(NodeIdentity {
             cluster,
             node,
@@ -198,8 +199,8 @@ impl Services {
             given_up,
             assigned_id,
             is_new_node: is_new,
-            copy_rate: config.tuning.resync_bytes_per_second,
-            throttle: Arc::new(Throttle::new(config.tuning.resync_bytes_per_second.at_start())),
+            copy_rate,
+            throttle: Arc::new(Throttle::new(copy_rate.at_start())),
             pass_bytes_max: config.tuning.pass_bytes_max(),
             addresses,
             checkpoints,

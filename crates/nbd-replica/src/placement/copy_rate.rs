@@ -3,8 +3,6 @@
 //! The planner starts one copy for each machine. But after a reboot, all its disks catch up.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::str::FromStr;
 use std::time::Duration;
 
 use nbd_model::cluster_map::COPY_RATE_PER_DISK;
@@ -12,9 +10,9 @@ use nbd_model::{ClusterMap, NodeName};
 use nbd_placement::REPORT_INTERVAL;
 use nbd_service::ByteSize;
 
-/// Values of `--resync-bytes-per-second`.
+/// What `--resync-bytes-per-second` means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CopyRate {
+pub(crate) enum CopyRate {
     /// The node's share of the cluster's setting.
     Auto,
     /// For this node alone.
@@ -60,20 +58,9 @@ impl Copying {
     }
 }
 
-impl FromStr for CopyRate {
-    type Err = <ByteSize as FromStr>::Err;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text == "auto" { Ok(Self::Auto) } else { text.parse().map(Self::Fixed) }
-    }
-}
-
-impl fmt::Display for CopyRate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Auto => f.write_str("auto"),
-            Self::Fixed(rate) => rate.fmt(f),
-        }
+impl From<ByteSize> for CopyRate {
+    fn from(flag: ByteSize) -> Self {
+        if flag.bytes() == 0 { Self::Auto } else { Self::Fixed(flag) }
     }
 }
 

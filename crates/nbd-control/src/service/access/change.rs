@@ -119,7 +119,7 @@ fn draft<T>(
 
 pub(super) fn note_removals(record: &mut AccessRecord, map: &ClusterMap) -> Vec<String> {
     let removed = map.removed.iter();
-    record.note_removals(
+    record.note_removals_beside(
         removed.map(|(name, directory)| (name.as_str(), *directory, map.is_removed(name))),
         &Vec::from_iter(map.nodes.keys().map(NodeName::as_str)),
     )
