@@ -16,12 +16,13 @@
 //! - `first_start`: forms the cluster, or registers the node in it.
 //! - `settings`, `env_file`: the settings of the services and of `nbdctl`.
 //! - `services`, `systemd`: start the services, and wait until they serve.
-//! - `summary`: what the commands print.
+//! - `summary`, `disk_warnings`: what the commands print.
 
 mod address;
 mod change;
 mod data_dirs;
 pub(super) mod disk_command;
+mod disk_warnings;
 mod disks;
 mod env_file;
 pub(super) mod files;

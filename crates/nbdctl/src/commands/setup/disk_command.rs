@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::layout::Layout;
 use super::machine::Machine;
 use super::progress::{Progress, Stage};
-use super::{data_dirs, disks, own_cluster, services, summary};
+use super::{data_dirs, disk_warnings, disks, own_cluster, services, summary};
 use crate::api::Settings;
 use crate::commands::up::print_out;
 use crate::failure::{CONFLICT, Failure};
@@ -28,6 +28,7 @@ pub(crate) fn add(given: &[PathBuf], dir: Option<&Path>) -> Result<(), Failure> 
         }
         print_out(&summary::of_disk(&layout, node));
     }
+    disk_warnings::print(&layout, machine_of(&progress)?);
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use super::layout::Layout;
 use super::machine::Machine;
 use super::node::Node;
 use super::progress::{Progress, Stage};
-use super::standing;
+use super::{disk_warnings, standing};
 use crate::api::{ApiFlags, Client, Settings, requests};
 use crate::data_dir::stored_map;
 use crate::failure::Failure;
@@ -41,6 +41,7 @@ pub(super) fn of_machine(
     progress: &Progress,
 ) -> Result<String, Failure> {
     let client = Client::new(Settings::load(&ApiFlags::only_file(layout.nbdctl_file()))?);
+    disk_warnings::print(layout, machine);
     let (Machine { name, host, .. }, nodes) = (machine, machine.nodes());
     let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
     let on_root = |node: &Node| device(&node.data_dir) == device(Path::new("/"));
