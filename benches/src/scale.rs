@@ -1,10 +1,11 @@
-//! Measures how the total rate grows with the number of nodes, and the pause of a split.
+//! Measures how the total rate grows with the number of disks, and the pause of a split.
 //!
-//! A round starts three nodes with one shard, and adds three nodes twice. The planner splits and
-//! moves the shards. While fio runs, each node has the same small share of a core and of the disk.
-//! So the nodes limit the rate, as if each had its own machine.
+//! A round starts three machines with one shard, and adds a disk to each of them twice. The planner
+//! splits and moves the shards. While fio runs, each disk's node has the same small share of a core
+//! and of the real disk. So the nodes limit the rate.
 
 use anyhow::Result;
+use nbd_model::cluster_map::DiskName;
 use nbd_testkit::{Cluster, Layout};
 
 use crate::Paths;
@@ -19,8 +20,8 @@ const VOLUMES: usize = 96;
 /// The clients that write during the first splits.
 const WRITERS: usize = 16;
 
-/// Each size of the cluster, in nodes for each zone.
-const STEPS: [u32; 3] = [1, 2, 3];
+/// Each size of the cluster, in disks for each machine.
+const STEPS: [u8; 3] = [1, 2, 3];
 
 /// The name of each job, its pattern, and its block size in KiB.
 const JOBS: [(&str, &str, u32); 2] =
@@ -92,14 +93,14 @@ fn round(args: &Args, paths: &Paths) -> Result<Round> {
 
     let mut rates = Vec::new();
     for step in STEPS {
-        let joining = FOUNDERS.iter().filter(|_| step > 1).map(|zone| {
-            let name = format!("{zone}{step}");
-            cluster.add_node(&name, &[&format!("--zone={zone}")]);
+        let joining = FOUNDERS.iter().filter(|_| step > 1).map(|machine| {
+            let name = DiskName { number: step, machine }.node();
+            cluster.add_node(&name, &[]);
             name
         });
         let joining: Vec<_> = joining.collect();
         let layout = Layout::at_rest(&control, |it| joining.iter().all(|n| it.voters_on(n) > 0));
-        let measured = measure(args, &mut cluster, &volumes, step)?;
+        let measured = measure(args, &mut cluster, &volumes, step.into())?;
         eprintln!("{} nodes, {} shards: {measured:.0?}", cluster.nodes().len(), layout.0.len());
         rates.push(measured);
     }
