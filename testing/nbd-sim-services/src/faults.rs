@@ -162,6 +162,8 @@ pub(crate) enum Fault {
     NewAddresses,
     /// A node dies, and another one dies after the repair.
     TwoDeaths,
+    /// A server with three disks loses one, and then dies.
+    SeveralDisks,
     /// The disk of a running node hangs for good.
     DyingDisk,
     /// A node gets an empty disk that is too small for its replicas.
@@ -276,6 +278,7 @@ impl Fault {
                 Self::NewMachines,
                 Self::NewAddresses,
                 Self::TwoDeaths,
+                Self::SeveralDisks,
                 Self::DyingDisk,
                 Self::TinyDisk,
                 Self::SplitInOutage,
@@ -442,6 +445,7 @@ impl World {
             Fault::NewMachines => self.replace_oldest_nodes()?,
             Fault::NewAddresses => self.change_addresses()?,
             Fault::TwoDeaths => self.lose_two_nodes()?,
+            Fault::SeveralDisks => self.lose_disks_of_one_server()?,
             Fault::DyingDisk => self.hang_disk()?,
             Fault::TinyDisk => self.install_tiny_disk()?,
             Fault::SplitInOutage => self.miss_split()?,

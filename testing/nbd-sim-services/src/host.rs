@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use nbd_net::{Connector, Pauses};
 use nbd_sim_os::{SILENT, address};
 
+use crate::network::{SHARED_HOST, disk_at};
+
 /// How long a slow resolver needs for one name: the default timeout of glibc.
 const SLOW_LOOKUP: Duration = Duration::from_secs(5);
 
@@ -110,11 +112,14 @@ fn poll_disk(context: &Context<'_>, thread: &str) -> Poll<()> {
     })
 }
 
-/// Resolves `nN:PORT` to the address of machine N.
+/// Resolves `nN:PORT` to the address of machine N, and [`SHARED_HOST`] to that of a disk.
 async fn resolve(name: String) -> io::Result<Vec<SocketAddr>> {
     let parse = || {
-        let (machine, port) = name.strip_prefix('n')?.split_once(':')?;
-        Some((machine.parse().ok()?, port.parse().ok()?))
+        let (host, port) = name.split_once(':')?;
+        let port = port.parse().ok()?;
+        let machine =
+            if host == SHARED_HOST { disk_at(port) } else { host.strip_prefix('n')?.parse().ok() };
+        Some((machine?, port))
     };
     let (machine, port) = parse().ok_or(io::ErrorKind::NotFound)?;
     let at = |machine| SocketAddr::from((address(machine), port));

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::scenario::Scenario;
+use crate::scenario::{Profile, Scenario};
 
 // A real server that listens on all interfaces occupies its port in every loopback subnet. The
 // simulation therefore avoids the default ports.
@@ -33,6 +33,11 @@ pub(crate) const GRPC: u16 = UNUSED_PORT + 2;
 pub(crate) const HTTP: u16 = UNUSED_PORT + 3;
 /// The gRPC port of a node after its address has changed.
 pub(crate) const GRPC_MOVED: u16 = UNUSED_PORT + 4;
+
+/// The host name of a server with several disks. Each disk is a simulated machine, so that it can
+/// fail alone. The port selects it.
+pub(crate) const SHARED_HOST: &str = "shared";
+const PORTS_PER_DISK: u16 = 10;
 
 /// Real time after which a connection attempt counts as dropped. The kernel completes an attempt
 /// on the loopback interface at once, unless the accept queue is full.
@@ -107,7 +112,9 @@ impl Network {
         let entered = runtime.enter();
         for from in 1..=scenario.client_machine() {
             for to in 1..=scenario.control_machine() {
-                for port in [NBD, GRPC, HTTP, GRPC_MOVED] {
+                let shared_ports = (scenario.profile == Profile::Life).then(|| disk_ports(to));
+                let shared_ports = shared_ports.into_iter().flatten();
+                for port in [NBD, GRPC, HTTP, GRPC_MOVED].into_iter().chain(shared_ports) {
                     let at = address_between(octet(from), octet(to));
                     let listener = StdListener::bind((at, port))?;
                     // Only the queue of the server may drop connections.
@@ -181,6 +188,16 @@ impl Network {
 /// The address of a port on a simulated machine.
 pub(crate) fn endpoint(machine: usize, port: u16) -> SocketAddr {
     (address(octet(machine)), port).into()
+}
+
+/// The NBD, gRPC and HTTP ports of a machine that is a disk of [`SHARED_HOST`].
+pub(crate) fn disk_ports(machine: usize) -> [u16; 3] {
+    [NBD, GRPC, HTTP].map(|port| port + PORTS_PER_DISK * u16::from(octet(machine)))
+}
+
+/// The machine that has this one of the [`disk_ports`].
+pub(crate) fn disk_at(port: u16) -> Option<u8> {
+    u8::try_from(port.checked_sub(UNUSED_PORT)? / PORTS_PER_DISK).ok()
 }
 
 fn octet(machine: usize) -> u8 {

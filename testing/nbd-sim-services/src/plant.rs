@@ -29,6 +29,7 @@ impl Plant {
                 Fault::OF_GROUPS,
                 Fault::OF_LOCAL_READS,
                 Fault::OF_JOBS,
+                &[("brake-counts-disks", Fault::BrakeCountsDisks)],
                 &[("late-votes-ignored", Fault::LateVotesIgnored)],
             ];
             all.chain(lists.into_iter().flatten().map(|&(name, of)| (name, Self::Earlier(of))))

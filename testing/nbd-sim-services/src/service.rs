@@ -30,7 +30,7 @@ use crate::{damaged_log, jobs};
 
 use crate::faults::Fault;
 use crate::growth::{Presence, Room};
-use crate::network::{GRPC, GRPC_MOVED, HTTP, NBD, endpoint};
+use crate::network::{GRPC, GRPC_MOVED, HTTP, NBD, SHARED_HOST, disk_ports, endpoint};
 use crate::records::Records;
 use crate::releases::watch_levels;
 use crate::scenario::{Profile, Scenario};
@@ -48,6 +48,8 @@ const LONG_DRAIN: u64 = 600 * SECOND;
 pub(crate) enum Setup {
     /// A node with this name, gRPC port and `--join`.
     Joined { name: String, port: u16, join: Vec<HostPort> },
+    /// A node of [`SHARED_HOST`].
+    Disk { name: String, join: Vec<HostPort> },
     /// The only node of another cluster.
     Stranger { port: u16 },
 }
@@ -226,6 +228,15 @@ impl Services {
                 join,
             })
         });
+        let joining = async |name: String, host, ports, addresses, tuning| {
+            let join = Join { addresses, ..Join::default() };
+            let settings =
+                JoinSettings { join, node: Some(name.parse()?), advertise: Some(host), ports };
+            let disk = Arc::new(disk.clone());
+            let config =
+                nbd_replica::Config::joining(settings, Some(disk), "/".into(), tuning, None);
+            anyhow::Ok(config.await?)
+        };
         let config = match setup {
             None => {
                 nbd_replica::Config::new(self.cluster.clone(), host.parse()?, "/".into(), tuning)?
@@ -238,14 +249,11 @@ impl Services {
             )?,
             Some(Setup::Joined { name, port, join }) => {
                 let address = endpoint(machine, GRPC).ip().to_string();
-                let settings = JoinSettings {
-                    join: Join { addresses: join, ..Join::default() },
-                    node: Some(name.parse()?),
-                    advertise: Some(if scenario.host_names { host } else { address }),
-                    ports: [NBD, port, HTTP],
-                };
-                let disk = Arc::new(disk.clone());
-                nbd_replica::Config::joining(settings, Some(disk), "/".into(), tuning, None).await?
+                let host = if scenario.host_names { host } else { address };
+                joining(name, host, [NBD, port, HTTP], join, tuning).await?
+            }
+            Some(Setup::Disk { name, join }) => {
+                joining(name, SHARED_HOST.to_owned(), disk_ports(machine), join, tuning).await?
             }
         };
         Ok(config.with_zone(site.map(|site| site.zone.to_string().parse()).transpose()?))

@@ -21,7 +21,7 @@ use super::{HEALING_MAX, NODES};
 use crate::growth::machine;
 use crate::http::Api;
 use crate::incidents::STEP_MAX;
-use crate::network::{GRPC, endpoint};
+use crate::network::{GRPC, disk_ports, endpoint};
 use crate::service::Setup;
 use crate::world::World;
 
@@ -77,6 +77,7 @@ impl World {
     pub(super) fn node_on(&self, machine: usize) -> (String, u16) {
         match self.services.setups.get(&machine) {
             Some(Setup::Joined { name, port, .. }) => (name.clone(), *port),
+            Some(Setup::Disk { name, .. }) => (name.clone(), disk_ports(machine)[1]),
             _ => (format!("n{machine}"), GRPC),
         }
     }
@@ -89,23 +90,33 @@ impl World {
     pub(super) fn set_up(
         &mut self,
         machine: usize,
-        (name, port): (String, u16),
+        setup: impl FnOnce(Vec<HostPort>) -> Setup,
     ) -> anyhow::Result<()> {
         let join = self.contacts(&self.running_nodes())?;
-        self.services.setups.insert(machine, Setup::Joined { name, port, join });
+        self.services.setups.insert(machine, setup(join));
         self.disks[machine - 1] = MemoryDisk::new(self.fault_rng.random());
         Ok(())
     }
 
     /// Returns the machines of the new nodes.
     pub(super) fn add_nodes(&mut self, count: usize) -> anyhow::Result<Vec<usize>> {
+        self.add_nodes_as(count, |name, join| Setup::Joined { name, port: GRPC, join })
+    }
+
+    /// `setup` gets the name and the `--join` of each new node.
+    pub(super) fn add_nodes_as(
+        &mut self,
+        count: usize,
+        setup: fn(String, Vec<HostPort>) -> Setup,
+    ) -> anyhow::Result<Vec<usize>> {
         let mut new = Vec::new();
         for _ in 0..count {
             let free = (1..=self.scenario.nodes).filter(|it| !self.life.nodes.contains(it));
             let node = self.pick(&free.collect::<Vec<_>>())?;
             self.take_away(node);
             self.life.named += 1;
-            self.set_up(node, (format!("n{node}-{}", self.life.named), GRPC))?;
+            let name = format!("n{node}-{}", self.life.named);
+            self.set_up(node, |join| setup(name, join))?;
             self.life.nodes.push(node);
             new.push(node);
         }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::growth::{Census, machine};
 use crate::http::request;
+use crate::network::SHARED_HOST;
 use crate::records::Records;
 
 /// No episode changes the wanted number of copies.
@@ -46,6 +47,8 @@ pub(super) struct Shard {
     pub(super) voters: BTreeMap<usize, ReplicaId>,
     /// The voters that run, and have data of this history.
     copies: BTreeSet<usize>,
+    /// The members that are disks of the same server.
+    disks: BTreeSet<usize>,
     pub(super) leaders: Vec<(usize, Term)>,
     recovery: u64,
     is_changing: bool,
@@ -73,7 +76,10 @@ impl Truth {
             });
             let led =
                 census.leaders.iter().flat_map(|(node, led)| led.iter().map(move |it| (*node, it)));
+            let mut disks = newest.replicas();
+            disks.retain(|it| it.addresses.grpc.starts_with(SHARED_HOST));
             let shard = Shard {
+                disks: disks.iter().map(|it| machine(&it.node)).collect(),
                 voters: voters.map(|it| (machine(&it.node), it.id)).collect(),
                 copies: copies.map(|(node, _)| *node).collect(),
                 leaders: led.filter(|(_, it)| it.0 == id).map(|(node, it)| (node, it.1)).collect(),
@@ -96,8 +102,9 @@ impl Truth {
     /// Why health must not say "ok".
     pub(super) fn flaw(&self, health: &Health) -> Option<String> {
         self.shards.iter().find_map(|(id, shard)| {
-            let copies =
-                shard.copies.iter().filter(|node| Some(**node) != health.hung_node).count();
+            let working = shard.copies.iter().filter(|node| Some(**node) != health.hung_node);
+            let servers = working.map(|node| Some(node).filter(|it| !shard.disks.contains(it)));
+            let copies = BTreeSet::from_iter(servers).len();
             if shard.leaders.iter().any(|(_, term)| term.recovery() != shard.recovery) {
                 Some(format!("shard {id} has two histories: {shard:?}"))
             } else {

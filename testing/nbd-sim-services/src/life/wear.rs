@@ -68,6 +68,35 @@ impl World {
         if self.fault_rng.random() { self.power_on(&dead) } else { self.exchange_nodes(&dead) }
     }
 
+    /// One of four servers has half of all nodes, each of which asks for a zone of its own.
+    pub(crate) fn lose_disks_of_one_server(&mut self) -> anyhow::Result<()> {
+        while self.truth().shards.len() < 2 {
+            let shard = self.divisible_shard()?;
+            self.insist("POST", &format!("/shards/{shard}/split"), Value::Null)?;
+            self.run_for(SECOND)?;
+        }
+        self.pause_planner()?;
+        let old = self.life.nodes[..2].to_vec();
+        let disks = self.add_nodes_as(3, |name, join| Setup::Disk { name, join })?;
+        for (shard, disk) in self.truth().shards.into_keys().zip(&disks) {
+            self.move_shard(shard, &[old[0], old[1], *disk])?;
+        }
+        self.resume_planner()?;
+        self.exchange_nodes(&old)?;
+        self.heal()?;
+        if self.fault_rng.random() {
+            self.take_away(disks[0]);
+            self.heal()?;
+        }
+        disks.iter().for_each(|disk| self.take_away(*disk));
+        self.heal()?;
+        if self.fault_rng.random() {
+            self.power_on(&disks)?;
+            self.heal()?;
+        }
+        self.exchange_nodes(&disks)
+    }
+
     pub(crate) fn hang_disk(&mut self) -> anyhow::Result<()> {
         let node = self.pick(&self.truth().all_voters())?;
         self.machines[node - 1].log_hangs = true;
@@ -84,7 +113,8 @@ impl World {
     pub(crate) fn install_tiny_disk(&mut self) -> anyhow::Result<()> {
         let node = self.pick(&self.truth().all_voters())?;
         self.take_away(node);
-        self.set_up(node, self.node_on(node))?;
+        let (name, port) = self.node_on(node);
+        self.set_up(node, |join| Setup::Joined { name, port, join })?;
         self.fill_disk(node, TINY_DISK_BYTES);
         self.power_on(&[node])?;
         self.heal()?;

@@ -142,6 +142,12 @@ fn clients_notice_the_faults_of_the_queue_of_writers() {
 }
 
 #[test]
+fn a_brake_that_counts_disks_keeps_a_cluster_from_healing() {
+    let (plant, world) = ("brake-counts-disks".to_owned(), ("life", "several-disks"));
+    Case { plant, world, first_seed: 1, symptom: "must heal" }.check();
+}
+
+#[test]
 fn clients_notice_elections_that_ignore_late_votes() {
     let (plant, world) = ("late-votes-ignored".to_owned(), ("incident", "slow-election"));
     Case { plant, world, first_seed: 1, symptom: "slow disks must serve" }.check();
