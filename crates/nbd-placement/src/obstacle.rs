@@ -54,7 +54,7 @@ pub enum Blocker {
     ReplicaLimit { zone: Zone },
     #[error(
         "no possible target stays below {FILL_PERCENT_MAX} % full with {} MiB more: free disk \
-         space, or add a node in zone {zone}",
+         space, or add a disk or a node in zone {zone}",
         bytes.div_ceil(1 << 20)
     )]
     NoSpace { bytes: u64, zone: Zone },

@@ -227,14 +227,43 @@ impl Planner {
         let own = blocked.iter().position(|(from, _)| indexes.contains(from));
         // Another removal that is blocked anyway is no reason to refuse this one.
         let first = own.unwrap_or_else(|| View::new(self, now, map).try_removals().len());
-        if first >= blocked.len() {
+        let own = (first < blocked.len()).then(|| blocked.swap_remove(first).1);
+        let Some(obstacle) = own.or_else(|| self.blocked_repair(now, map, &indexes)) else {
             return Ok(());
-        }
+        };
         // A node that has just joined may be the target that is missing.
         if map.nodes.keys().any(|name| self.awaits_first_report(now, name)) {
             return Err(Obstacle::Starting);
         }
-        Err(blocked.swap_remove(first).1)
+        Err(obstacle)
+    }
+
+    /// A repair that has a target now, but none without the `leaving` nodes.
+    fn blocked_repair(
+        &self,
+        now: Duration,
+        map: &ClusterMap,
+        leaving: &[usize],
+    ) -> Option<Obstacle> {
+        let blocked_without = |leaving: &[usize]| {
+            let mut view = View::new(self, now, map);
+            for (index, node) in view.nodes.iter_mut().enumerate() {
+                node.is_leaving |= node.silent_for.is_some() || leaving.contains(&index);
+            }
+            view.try_removals()
+        };
+        let (before, after) = (blocked_without(&[]), blocked_without(leaving));
+        if after.len() <= before.len() {
+            return None;
+        }
+        let is_known = |from, shard| before.iter().any(|it| it.0 == from && it.1.shard() == shard);
+        let (from, mut obstacle) = after.into_iter().find(|it| !is_known(it.0, it.1.shard()))?;
+        if let Obstacle::Blocked { reason, .. } = &mut obstacle
+            && !leaving.contains(&from)
+        {
+            *reason = MoveReason::Repair;
+        }
+        Some(obstacle)
     }
 
     fn awaits_first_report(&self, now: Duration, node: &NodeName) -> bool {

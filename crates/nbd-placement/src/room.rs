@@ -32,6 +32,8 @@ pub(crate) struct Room<'a> {
     moved_bytes: f64,
     /// The node will be so full that only a missing copy may take it.
     is_tight: bool,
+    /// The leader of shard 0 must leave. Its successor would begin the wait for each repair again.
+    moves_planner: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -83,12 +85,12 @@ impl<'a> View<'a> {
         is_urgent: bool,
         by: Blocker,
     ) -> Result<Room<'a>, Blocker> {
-        let rank = |room: &Room<'_>| (room.is_tight, room.moved_bytes);
+        let rank = |room: &Room<'_>| (room.is_tight, room.moves_planner, room.moved_bytes);
         let mut best: Option<Room<'a>> = None;
         let mut choices = 0;
         for node in self.candidates(shard, from, &by) {
             let is_own = self.nodes[node].reserved_for == Some(shard.id);
-            let least = (false, self.excess(node, shard.bytes));
+            let least = (false, false, self.excess(node, shard.bytes));
             let is_decided = |best| rank(best) <= least || self.is_taken(node, shard.id);
             if choices == ROOM_CHOICES_MAX || best.as_ref().is_some_and(is_decided) {
                 break;
@@ -206,7 +208,10 @@ impl<'a> View<'a> {
         if is_tight {
             self.nodes[node].movable_bytes = moved_bytes;
         }
-        suffices(moved_bytes).then_some(Room { node, evictions, moved_bytes, is_tight })
+        let mut evicted = evictions.iter().map(|it| &self.shards[it.shard]);
+        let moves_planner = evicted.any(|shard| shard.id == ShardId(0) && shard.leader == node);
+        let room = Room { node, evictions, moved_bytes, is_tight, moves_planner };
+        suffices(moved_bytes).then_some(room)
     }
 
     /// Few bytes above `excess` that can leave `node`, or else all that can.

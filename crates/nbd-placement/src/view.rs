@@ -234,7 +234,10 @@ impl<'a> View<'a> {
     pub(crate) fn is_steady(&self, shard: &Shard<'_>) -> bool {
         // A new leader of shard 0 would begin the wait for each silent node again.
         let is_awaited = |obstacle: &Obstacle| {
-            matches!(obstacle, Obstacle::Blocked { by: Blocker::MayReturn { .. }, .. })
+            let is_repair =
+                matches!(obstacle, Obstacle::Blocked { reason: MoveReason::Repair, .. });
+            is_repair && !obstacle.needs_operator()
+                || matches!(obstacle, Obstacle::Blocked { by: Blocker::MayReturn { .. }, .. })
         };
         let awaits_node = || shard.id == ShardId(0) && self.plan.obstacles.iter().any(is_awaited);
         shard.has_majority

@@ -97,6 +97,28 @@ fn a_removal_is_accepted_if_room_can_be_made() {
 }
 
 #[test]
+fn a_removal_is_refused_if_a_repair_needs_the_node() {
+    let mut world = disks(&[0, 1, 2, 2], &[]);
+    world.add_shard(&[0, 1, 2], GIB);
+    world.stop(2);
+    assert_eq!(run(&mut world, 60), NOTHING);
+    let refusal = world.remove(3).unwrap_err().to_string();
+    assert!(refusal.starts_with("shard 0 cannot leave node n2 (repair)"), "{refusal}");
+    world.remove(2).unwrap();
+}
+
+#[test]
+fn the_leader_of_shard_0_makes_room_only_if_no_other_replica_can() {
+    let mut world = disks(&[0, 1, 2, 2, 2], &[]);
+    world.nodes[0..2].iter_mut().for_each(|node| node.capacity = 4000 * GIB);
+    for (node, size) in [(3, 350), (4, 400), (2, 600)] {
+        world.add_shard(&[node, 0, 1], size * GIB).preferred = vec![name(node)];
+    }
+    world.stop(2);
+    assert_eq!(run(&mut world, 700), ["full 1 n4>n3", "repair 2 n2>n4"]);
+}
+
+#[test]
 fn a_repair_takes_the_node_that_a_removal_has_reserved() {
     let mut world = half_full();
     world.add_shard(&[4, 5, 1], GIB / 4);
