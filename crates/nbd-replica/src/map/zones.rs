@@ -36,6 +36,24 @@ pub(super) fn insert(map: &mut ClusterMap, node: &NodeName, entry: MapNode) {
     }
 }
 
+/// Takes `node` out of the map. If it was the last disk at a former address of its machine, the
+/// other disks get the zone of their present address.
+pub(crate) fn remove(map: &mut ClusterMap, node: &NodeName) {
+    let Some(old) = map.nodes.get(node).cloned() else { return };
+    map.remove_node(node);
+    let former = machine_of(node.as_str(), &old.addresses.grpc);
+    let is_chosen = old.flags.zone.is_some() || old.zone != default_zone(node, &old.addresses.grpc);
+    if is_chosen || !other_disks(map, node, former, &old.zone).is_empty() {
+        return;
+    }
+    let disks = Vec::from_iter(disks_by_name(map, node).cloned());
+    for (name, entry) in map.nodes.iter_mut().filter(|(name, _)| disks.contains(name)) {
+        if entry.zone == old.zone {
+            entry.zone = default_zone(name, &entry.addresses.grpc);
+        }
+    }
+}
+
 /// Puts the machine of `node` into `zone`. Returns `None` if the map lacks the node.
 pub(super) fn set(map: &mut ClusterMap, node: &NodeName, zone: &Zone) -> Option<()> {
     let nodes = map.nodes_on(map.machine_of(node)?).chain(disks_by_name(map, node));
@@ -124,6 +142,19 @@ mod tests {
         }
         assert_eq!(register(map, "a", "y", "rack"), "rack rack p q");
         assert_eq!(register(map, "disk2.org", "p", "hall"), "rack rack hall q");
+    }
+
+    #[test]
+    fn the_removal_of_a_dead_disk_completes_a_change_of_address() {
+        let map = &mut ClusterMap::default();
+        for (node, host) in [("a", "x"), ("disk2.a", "x"), ("disk3.a", "x"), ("a", "y")] {
+            register(map, node, host, "");
+        }
+        let after = ["disk2.a", "disk3.a"].map(|dead| {
+            remove(map, &dead.parse().unwrap());
+            zones(map)
+        });
+        assert_eq!(after, ["x x", "y"]);
     }
 
     #[test]

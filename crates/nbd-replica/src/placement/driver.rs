@@ -22,6 +22,7 @@ use tonic::transport::Channel;
 use tracing::{debug, info, warn};
 
 use super::{ORDER_TIMEOUT, PlannerService, wire};
+use crate::map::zones;
 use crate::members::admin_service::not_leader;
 
 /// Pause between two plans. Much shorter than a report's interval, so that a node gets its next
@@ -254,6 +255,6 @@ fn forget(map: &mut ClusterMap, node: &NodeName) -> Result<(), Status> {
     if !is_leaving || map.shards.values().any(|nodes| nodes.contains(node)) {
         return Err(Status::failed_precondition("the node stays, or still has a replica"));
     }
-    map.remove_node(node);
+    zones::remove(map, node);
     Ok(())
 }
