@@ -50,7 +50,7 @@ impl Overview {
             advice.push(denied);
         } else if !down.is_empty() {
             let remedy = self.remedy_for_loss(shard, members, &down);
-            advice.push(format!("start {}, or {remedy}", down.join(", ")));
+            advice.push(format!("{}, or {remedy}", self.way_back(&down)));
         }
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
         let wanted = self.wanted_voters(shard);

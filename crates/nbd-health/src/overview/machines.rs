@@ -114,6 +114,24 @@ impl Overview {
         silent.filter_map(|(node, _)| self.disk_outage(node)).collect()
     }
 
+    /// The advice for bringing these silent nodes back.
+    pub(super) fn way_back(&self, down: &[&str]) -> String {
+        let (mut started, mut disks) = (Vec::new(), Vec::new());
+        for node in down {
+            match self.disk_outage(node) {
+                Some(it) if it.is_machine_down => started.push(it.subject()),
+                Some(it) => disks.push(format!(
+                    "check {} (if it has failed, run `nbdctl disk rm {node}`)",
+                    it.subject()
+                )),
+                None => started.push((*node).to_owned()),
+            }
+        }
+        started.dedup();
+        let start = (!started.is_empty()).then(|| format!("start {}", started.join(", ")));
+        Vec::from_iter(start.into_iter().chain(disks)).join(" and ")
+    }
+
     pub(super) fn disk_outage(&self, node: &str) -> Option<DiskOutage> {
         let machine = self.machines.machine_of(node)?;
         (self.machines.nodes_of(machine) != [machine]).then(|| DiskOutage {
@@ -182,5 +200,22 @@ pub(super) mod tests {
         let [disk] = &problems(&["disk2.a"])[..] else { panic!() };
         assert_eq!(disk.message, "disk disk2.a of machine a is down, and has no replicas");
         assert!(disk.advice.contains("`nbdctl disk rm disk2.a`"), "{}", disk.advice);
+        assert_eq!(
+            cluster(&["a", "disk2.b", "x"]).way_back(&["a", "disk2.b", "x"]),
+            "start machine b, x and check disk a of machine a (if it has failed, run `nbdctl disk \
+             rm a`)"
+        );
+    }
+
+    #[test]
+    fn a_dead_disk_is_no_further_machine() {
+        let mut overview = cluster(&["disk2.a"]);
+        for view in overview.nodes.values_mut() {
+            let id = view.grpc.bytes().map(u64::from).sum();
+            view.answer.iter_mut().for_each(|report| report.machine_id = id);
+        }
+        let map = overview.map.clone().unwrap();
+        let sites = overview.sites(&map);
+        assert_eq!(sites["disk2.a"].machine, sites["a"].machine);
     }
 }

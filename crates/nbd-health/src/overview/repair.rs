@@ -80,9 +80,14 @@ impl Overview {
         if self.repair(shard, members) == Some(RepairState::NeedsMachine) {
             let is_member =
                 |name: &str| down.contains(&name) || members.iter().any(|it| it.node == name);
-            if let Some(idle) =
-                self.in_free_zones(members, down).into_iter().find(|it| !is_member(it))
-            {
+            let is_off = |name: &str| self.disk_outage(name).is_some_and(|it| it.is_machine_down);
+            let has_member = |name: &str| {
+                let machine = self.machines.machine_of(name).unwrap_or(name);
+                self.machines.nodes_of(machine).into_iter().any(is_member)
+            };
+            // Such a disk returns only with its machine, which makes the repair needless.
+            let is_spare = |it: &&str| !(is_member(it) || is_off(it) && has_member(it));
+            if let Some(idle) = self.in_free_zones(members, down).into_iter().find(is_spare) {
                 let how = if self.answers(idle) { "uncordon" } else { "start" };
                 return format!("{how} {idle}, because a repair needs one more machine");
             }

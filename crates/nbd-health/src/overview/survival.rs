@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_model::cluster_map::{default_zone, is_loopback};
-use nbd_model::{ClusterMap, Placement, ShardId};
+use nbd_model::{ClusterMap, NodeName, Placement, ShardId};
 use nbd_rpc::v1;
 
 use super::Overview;
@@ -12,8 +12,8 @@ use super::majority::{unreliability, voters};
 
 /// Where a node runs.
 #[derive(Debug, Clone)]
-struct Site {
-    machine: String,
+pub(super) struct Site {
+    pub(super) machine: String,
     zone: String,
     /// The space for new replicas. `None` if the node is down, leaving or cordoned.
     free_bytes: Option<u64>,
@@ -42,13 +42,19 @@ impl Overview {
     }
 
     /// Nodes on loopback stand for machines of their own, as they do for the planner.
-    fn sites<'a>(&self, map: &'a ClusterMap) -> BTreeMap<&'a str, Site> {
+    pub(super) fn sites<'a>(&self, map: &'a ClusterMap) -> BTreeMap<&'a str, Site> {
         let mut sites = BTreeMap::new();
+        let machine_id = |node: &NodeName| {
+            let report = self.nodes.get(node.as_str())?.answer.as_ref().ok()?;
+            Some(report.machine_id).filter(|id| *id != 0)
+        };
         for (name, node) in &map.nodes {
             let grpc = &node.addresses.grpc;
             let report = self.nodes.get(name.as_str()).and_then(|it| it.answer.as_ref().ok());
-            let machine = match report {
-                Some(it) if it.machine_id != 0 && !is_loopback(grpc) => it.machine_id.to_string(),
+            // A dead disk belongs to the machine of the other nodes at its address.
+            let neighbours = map.machine_of(name).into_iter().flat_map(|it| map.nodes_on(it));
+            let machine = match [name].into_iter().chain(neighbours).find_map(machine_id) {
+                Some(id) if !is_loopback(grpc) => id.to_string(),
                 _ => default_zone(name, grpc).to_string(),
             };
             let takes_replicas = !node.is_leaving && !self.is_cordoned_somewhere(name.as_str());
