@@ -197,8 +197,18 @@ fn check_level(machine: &NewMachine, level: u32) -> Result<(), ErrorResponse> {
 /// The node would be refused at its start, but by then its name and the invitation would be used.
 fn check_not_removed(machine: &NewMachine, map: &ClusterMap) -> Result<(), ErrorResponse> {
     let own = data_directory(machine);
-    if !map.removed.iter().any(|(_, directory)| Some(*directory) == own) {
+    let Some((node, _)) = map.removed.iter().find(|(_, directory)| Some(*directory) == own) else {
         return Ok(());
+    };
+    if map
+        .nodes
+        .keys()
+        .any(|it| it != node && DiskName::of_node(it.as_str(), &machine.name).is_some())
+    {
+        return Err(ErrorResponse::conflict(format!(
+            "the cluster has removed disk {node}, but needs the machine's other disks: unmount \
+             that disk, and repeat the command"
+        )));
     }
     Err(ErrorResponse::conflict(
         "this machine has the data of a removed node: run `nbdctl leave --delete-data --force`, \

@@ -38,7 +38,7 @@ fn way_to_fill(node: &str) -> String {
     }
     format!(
         "run `nbdctl invite machine {node} --replace` on another machine, and its `nbdctl join` \
-         here. On a machine with several disks, `nbdctl disk add` is enough"
+         here. On a machine with several disks, run `nbdctl disk add` instead"
     )
 }
 

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod commands;
+mod disks;
 mod healing;
 mod hosting;
 mod join;

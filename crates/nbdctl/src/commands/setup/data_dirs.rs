@@ -1,5 +1,6 @@
 //! Which disk each `--data-dir` means. A directory with data tells that itself.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,8 @@ use super::machine::Machine;
 use super::node::identity_in;
 use super::progress::{Progress, Stage};
 use crate::commands::up::print_err;
-use crate::failure::Failure;
+use crate::data_dir::stored_map;
+use crate::failure::{CONFLICT, Failure};
 
 /// Makes the paths absolute. Fails if two of them overlap.
 pub(super) fn parse(given: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
@@ -31,6 +33,40 @@ pub(super) fn check_apart(one: &Path, other: &Path) -> Result<(), Failure> {
     }
     let message = format!("the directories {} and {} overlap", one.display(), other.display());
     Err(Failure::usage(message).hint("give each disk a directory of its own"))
+}
+
+/// Fails if two directories have data of the same disk. One of them is then an old copy.
+pub(super) fn check_distinct(dirs: &[PathBuf], machine: &str) -> Result<(), Failure> {
+    let mut seen = BTreeMap::new();
+    for (number, dir) in dirs.iter().filter_map(|dir| Some((number_in(dir, machine)?, dir))) {
+        if let Some(other) = seen.insert(number, dir) {
+            let (node, one, two) =
+                (DiskName { number, machine }.node(), other.display(), dir.display());
+            return Err(Failure::new(
+                CONFLICT,
+                format!("both {one} and {two} have data of {node}"),
+            )
+            .hint("leave the old copy out"));
+        }
+    }
+    Ok(())
+}
+
+/// Leaves out the disks that the cluster has removed, if another disk has data.
+pub(super) fn drop_removed(dirs: &mut Vec<PathBuf>) {
+    let maps = dirs.iter().filter_map(|dir| stored_map(dir));
+    let map = maps.max_by_key(|map| map.version).unwrap_or_default();
+    let is_removed = |dir: &PathBuf| {
+        identity_in(dir).map(|own| map.removed.iter().any(|it| it.1 == own.directory))
+    };
+    if dirs.iter().any(|dir| is_removed(dir) == Some(false)) {
+        for dir in dirs.extract_if(.., |dir| is_removed(dir) == Some(true)) {
+            print_err(&format!(
+                "warning: ignoring {}, because its disk was removed",
+                dir.display()
+            ));
+        }
+    }
 }
 
 /// The number of the disk of `machine` whose data is in `dir`.

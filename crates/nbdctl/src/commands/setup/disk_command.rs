@@ -38,6 +38,8 @@ pub(crate) fn forget(settings: &Settings, node: &str) -> Result<Option<PathBuf>,
     let is_own =
         |it: &Layout| it.nbdctl_file() == settings.config && own_cluster(settings).is_some();
     let Some(layout) = Layout::of_machine(None).ok().filter(is_own) else { return Ok(None) };
+    // Several removals can end at the same time.
+    let _lock = layout.wait_for_lock()?;
     let Some(mut progress) = Progress::load(&layout)? else { return Ok(None) };
     let machine = machine_of(&progress)?;
     let found = machine.all_nodes().into_iter().find(|it| it.name == node);
@@ -48,7 +50,6 @@ pub(crate) fn forget(settings: &Settings, node: &str) -> Result<Option<PathBuf>,
     if map.nodes.get(&name).is_some_and(|entry| !entry.is_leaving) {
         return Ok(None);
     }
-    let _lock = Progress::lock(&layout, Some(&progress))?;
     disks::forget(&layout, &mut progress, &node)?;
     Ok(Some(node.data_dir))
 }

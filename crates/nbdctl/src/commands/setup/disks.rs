@@ -105,17 +105,6 @@ fn choose(machine: &Machine, dir: &Path, is_free: impl Fn(&Node) -> bool) -> Res
     })
 }
 
-/// Beside disks with data, an empty first directory may be a disk that is not mounted.
-pub(super) fn check_first_mounted(layout: &Layout, machine: &Machine) -> Result<(), Failure> {
-    let nodes = machine.present_nodes();
-    let [first, others @ ..] = &nodes[..] else { return Ok(()) };
-    let is_chosen = first.data_dir != layout.state.join(&machine.name);
-    if layout.uses_systemd() && is_chosen && !others.is_empty() && first.identity().is_none() {
-        return check_mounted(&first.data_dir, others);
-    }
-    Ok(())
-}
-
 /// Two nodes on one file system would both count its space, and fail together.
 fn check_mounted(dir: &Path, others: &[Node]) -> Result<(), Failure> {
     let device = |path: &Path| path.ancestors().find_map(|it| Some(fs::metadata(it).ok()?.dev()));

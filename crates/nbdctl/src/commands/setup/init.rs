@@ -68,7 +68,6 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     machine.check_encryption(&layout)?;
     let disk = check_data(args, &machine, earlier.as_ref())?;
     machine.check_ports(None)?;
-    disks::check_first_mounted(&layout, &machine)?;
     let id = disk.as_ref().and_then(DataDisk::cluster_id);
     disks::plan(&layout, &machine, id.as_deref(), &new_dirs)?;
 

@@ -100,9 +100,14 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     }
     let dir = args.dir.as_deref();
     let layout = if is_machine { Layout::of_machine(dir) } else { Layout::of_client(dir) }?;
-    let earlier = Progress::load(&layout)?;
-    if let Some(earlier) = &earlier {
+    let mut earlier = Progress::load(&layout)?;
+    if let Some(earlier) = &mut earlier {
         check_earlier(&layout, earlier, &cluster_id, is_machine)?;
+        // The cluster would refuse such a disk, and with it the whole machine.
+        if is_machine && earlier.stage >= Stage::Configured && earlier.former.is_none() {
+            let _lock = Progress::lock(&layout, Some(earlier))?;
+            disks::forget_removed(&layout, earlier)?;
+        }
     }
     let tls = if is_machine { layout.tls() } else { layout.client_tls() };
     let missing = |path: &Path| {
@@ -146,7 +151,6 @@ impl Joining {
             // Without a map, only this machine's own first start can have left a node's files.
             let is_checkable = known.is_some() || machine.stored_map().is_some();
             machine.check_data(is_checkable.then_some(&self.cluster_id))?;
-            disks::check_first_mounted(layout, &machine)?;
             let moves = known.filter(|_| is_configured).map(|it| moved_data::moves(it, &machine));
             for node in machine.nodes() {
                 let moved = moves.iter().flatten().find(|(_, new)| *new == node);

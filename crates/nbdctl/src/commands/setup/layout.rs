@@ -102,6 +102,12 @@ impl Layout {
         }
     }
 
+    /// Like [`Self::lock`], but waits for the other run.
+    pub(super) fn wait_for_lock(&self) -> anyhow::Result<File> {
+        let locked = File::open(&self.config).and_then(|file| file.lock().map(|()| file));
+        locked.with_context(|| format!("cannot lock {}", self.config.display()))
+    }
+
     /// Creates a directory for certificates. The CA gives its owner to all files in it.
     pub(super) fn create_tls(&self, path: &Path) -> anyhow::Result<()> {
         files::create_directory(path, 0o700)?;

@@ -184,7 +184,11 @@ impl MachineFlags {
         if let Some(zone) = &self.zone {
             machine.zone = Some(zone.to_string());
         }
-        let dirs = data_dirs::parse(&self.data_dirs)?;
+        let mut dirs = data_dirs::parse(&self.data_dirs)?;
+        if progress.is_none() {
+            data_dirs::drop_removed(&mut dirs);
+        }
+        data_dirs::check_distinct(&dirs, &machine.name)?;
         let new_dirs = data_dirs::assign(&dirs, &mut machine, progress);
         machine.require_encrypted_disk =
             self.require_encrypted_disk.or(machine.require_encrypted_disk);
@@ -457,10 +461,13 @@ impl Machine {
         self.present_nodes().iter().try_for_each(|node| node.check_data(id))
     }
 
-    /// The nodes that a join starts: the first one, and the others whose disks are there.
+    /// The nodes that a join starts: those whose disks are there, or else the first one. An empty
+    /// directory beside disks with data may be a disk that has failed, or is not mounted.
     pub(super) fn present_nodes(&self) -> Vec<Node> {
-        let is_present = |node: &Node| node.number == 1 || node.identity().is_some();
-        self.nodes().into_iter().filter(is_present).collect()
+        let (with_data, mut others): (Vec<_>, Vec<_>) =
+            self.nodes().into_iter().partition(|node| node.identity().is_some());
+        others.retain(|node| node.number == 1);
+        if with_data.is_empty() { others } else { with_data }
     }
 }
 

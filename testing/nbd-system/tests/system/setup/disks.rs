@@ -117,7 +117,7 @@ mod long {
 
     use super::*;
     use crate::setup::support::Client;
-    use crate::setup::traffic::Traffic;
+    use crate::setup::traffic::{Traffic, target};
 
     fn voters(machine: &Machine) -> String {
         let shard = machine.json(&["shard", "show", "0"]);
@@ -164,6 +164,27 @@ mod long {
     }
 
     #[test]
+    fn a_follower_on_the_second_disk_serves_the_reads_of_its_machine() {
+        let root = tempfile::tempdir().unwrap();
+        let (a, mut b) = (Machine::init(root.path(), "a"), Machine::for_disks(root.path(), "b", 2));
+        b.variables.push(("NBD_MACHINE", "b"));
+        b.start_with_disks(&["join", &a.token()], &[1, 2]);
+        let _c = Machine::join(root.path(), "c", &a.token());
+        a.wait_for_three_copies();
+        a.line("disk rm b --wait");
+        a.line("node drain b --wait");
+        assert_eq!(voters(&a), "a c disk2.b");
+        a.line("volume create v --size=1MiB");
+        let target = target(&b.dir.join("tls/root"), &b);
+        let mut writer = target.connect("v@single:0123456789abcdef0123456789abcdef").unwrap();
+        writer.write(0, &[7; 4096]).unwrap();
+        wait_until("local reads", || {
+            (0..4).for_each(|_| assert!(writer.read(0, 4096).unwrap() == [7; 4096]));
+            a.json(&["session", "list"])[0]["attachment"]["local_reads"].as_u64() > Some(0)
+        });
+    }
+
+    #[test]
     fn a_machine_returns_with_its_disks_in_any_order_and_changes_its_address() {
         let root = tempfile::tempdir().unwrap();
         let [a, mut b, mut c] = three_with_disks(root.path(), &[1, 2, 3]);
@@ -174,9 +195,18 @@ mod long {
             machine.kill();
             fs::remove_dir_all(&machine.dir).unwrap();
         }
-        for (machine, disks) in [(&mut b, &[3, 2][..]), (&mut c, &[2, 1, 3])] {
+        let copy = c.disk(4);
+        exits(
+            without_settings("cp").args(["-r", "--sparse=always"]).args([c.disk(2), copy.clone()]),
+            0,
+        );
+        let mut twice = c.command(&["join", &a.token()]);
+        twice.args([c.disk(2), copy].map(|dir| format!("--data-dir={}", dir.display())));
+        refuses(&mut twice, 3, "leave the old copy out");
+        // A script may still name the disk that was removed.
+        for (machine, disks) in [(&mut b, [3, 1, 2]), (&mut c, [2, 1, 3])] {
             let token = a.invite(&["machine", &machine.name, "--replace"]);
-            machine.start_with_disks(&["join", &token], disks);
+            machine.start_with_disks(&["join", &token], &disks);
         }
         wait_for_health(&a);
         let nodes = "a disk2.a disk3.a disk2.b disk3.b c disk2.c disk3.c";
@@ -189,6 +219,16 @@ mod long {
         wait_until("the new address", || of_disks(&a, "grpc").matches("127.0.0.2").count() == 2);
         wait_for_health(&b);
         sample.check(&b);
+
+        // Neither a removed disk nor a dead first one keeps the others from a new join.
+        a.line("disk rm disk3.c --wait");
+        wait_for_health(&c);
+        c.stop();
+        fs::remove_dir_all(c.disk(1)).unwrap();
+        fs::write(c.disk(1), "no directory").unwrap();
+        c.start_with(&["join", &a.invite(&["machine", "c", "--replace"])]);
+        assert!(!c.errors().contains("keeps its certificates"));
+        wait_until("the second disk", || of_disks(&c, "state").ends_with("down up"));
     }
 
     #[test]
