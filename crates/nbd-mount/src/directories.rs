@@ -109,6 +109,19 @@ impl Directories {
             .inspect_err(|_| drop(self.mounter.detach_device(&attached)))
     }
 
+    /// Gives the writable mount at `path` the size of its volume. Returns that size if it is new.
+    ///
+    /// # Errors
+    /// The device has no connection, or the file system cannot grow.
+    pub fn grow(&self, volume: &str, path: &Path) -> Result<Option<u64>, Error> {
+        let found = self.mounter.mounted_at(volume, path)?;
+        let Some((_, attached)) = found.filter(|it| !it.0.is_read_only()) else { return Ok(None) };
+        let size = self.mounter.grow_device(attached.device)?;
+        // An earlier call may have grown only the device.
+        Mounter::grow_content(&attached)?;
+        Ok((size > attached.size).then_some(size))
+    }
+
     /// Returns the device of an earlier call, if there is one.
     fn attach(&self, target: &Target) -> Result<Attached, Error> {
         // A writer would create a missing volume, but a reader does not.

@@ -155,15 +155,21 @@ impl Mounter {
                 continue;
             }
             size = Ok(grown?);
-            let is_encrypted = attached.has_mapping();
-            if is_encrypted {
-                Mapping::of(attached.device).grow(&Disk::lock(attached.device.to_string())?)?;
-            }
-            if writable_mount(&attached)?.is_some() {
-                grow_file_system(&attached, &lock_content(&attached, is_encrypted)?)?;
-            }
+            Self::grow_content(&attached)?;
         }
         size
+    }
+
+    /// Gives the mapping and the mounted file system of a device its size.
+    pub(crate) fn grow_content(attached: &Attached) -> Result<(), Error> {
+        let is_encrypted = attached.has_mapping();
+        if is_encrypted {
+            Mapping::of(attached.device).grow(&Disk::lock(attached.device.to_string())?)?;
+        }
+        if writable_mount(attached)?.is_some() {
+            grow_file_system(attached, &lock_content(attached, is_encrypted)?)?;
+        }
+        Ok(())
     }
 
     /// Unmounts the volume if it is mounted at `path`, and detaches its devices.

@@ -133,6 +133,11 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     }
     risks::warnings(Path::new(risks::PROC)).iter().for_each(|warning| warn(warning));
     let mut text = plan.describe(outcome);
+    if outcome == Outcome::Unchanged
+        && let Some(size) = plan.grow()
+    {
+        text += &format!("\nit has grown to {}", human::size(size));
+    }
     if let Some(unit) = &unit {
         text += "\nit is mounted at each boot; a service that uses it needs these lines in [Unit]:";
         text += &format!("\n  Requires={unit}\n  After={unit}");

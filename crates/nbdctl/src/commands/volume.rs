@@ -514,7 +514,7 @@ fn hidden_lines(SnapshotUse { hidden, inherited, .. }: SnapshotUse) -> Vec<Cell>
 fn resize(mut context: CommandContext, name: &str, size: u64, force: bool) -> Result<(), Failure> {
     let response = context.client.resize(name, &ResizeVolume { size, force })?;
     context.out.print_response(&response, |_, volume: &Volume| size_line(volume))?;
-    note_insufficient_space(&context, name);
+    note_after_resize(&context, name);
     Ok(())
 }
 
@@ -539,6 +539,18 @@ fn refuse_likely_mib(number: u64, size: u64) -> Result<(), Failure> {
     let (from, to) = (human::size(size), human::size(number));
     let message = format!("{number} has no unit, and would shrink the volume from {from} to {to}");
     Err(Failure::usage(message).hint(format!("write {number}MiB, or {number}B for bytes")))
+}
+
+/// A client learns the size only when it attaches.
+fn note_after_resize(context: &CommandContext, name: &str) {
+    let details = context.client.ask(&requests::volume_details(name));
+    if details.is_ok_and(|details| details.attached > Some(0)) {
+        stderr::print_line(
+            "note: attached clients keep the old size: repeat `nbdctl mount`, run `nbdctl attach \
+             --grow DEVICE`, or restart the virtual machine",
+        );
+    }
+    note_insufficient_space(context, name);
 }
 
 fn size_line(volume: &Volume) -> String {

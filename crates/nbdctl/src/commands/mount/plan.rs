@@ -46,6 +46,13 @@ impl Plan {
         self.mount(&self.request(), keys.as_ref(), Duration::MAX)
     }
 
+    /// Returns the new size, if the mount has grown. It works at its old size too, so a failure is
+    /// only a warning.
+    pub(super) fn grow(&self) -> Option<u64> {
+        let grown = Directories::new(&self.state_dir).grow(&self.target.volume, &self.directory);
+        grown.inspect_err(|error| warn(&format!("the mount keeps its size: {error}"))).ok()?
+    }
+
     pub(super) fn unmount(&self) -> Result<(), Failure> {
         Ok(Directories::new(&self.state_dir).unmount(&self.target.volume, &self.directory)?)
     }

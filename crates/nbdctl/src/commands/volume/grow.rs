@@ -12,7 +12,7 @@ use nbd_api::{ResizeVolume, Volume};
 use nbd_service::ByteSize;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{note_insufficient_space, size_line};
+use super::{note_after_resize, size_line};
 use crate::api::requests;
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::output::CommandContext;
@@ -99,7 +99,7 @@ pub(super) fn by(mut context: CommandContext, name: &str, more: u64) -> Result<(
         true => format!("{} (already grown by an earlier attempt)\n", size_line(volume).trim_end()),
         false => size_line(volume),
     })?;
-    note_insufficient_space(&context, name);
+    note_after_resize(&context, name);
     Ok(())
 }
 

@@ -12,6 +12,9 @@ refuses 0 "formatted as ext4" nbdctl mount db /mnt/db --size 64MiB --options noa
 grep -q "/mnt/db ext4 rw,noatime" /proc/mounts
 echo kept > /mnt/db/file
 refuses 0 "already mounted" nbdctl mount db /mnt/db --size 64MiB
+refuses 0 "repeat .nbdctl mount" nbdctl volume grow db +64MiB
+refuses 0 "grown to 128MiB" nbdctl mount db /mnt/db
+[ "$(df --output=size --block-size=1M /mnt/db | tail -1)" -gt 100 ]
 refuses 3 "another volume" nbdctl mount other /mnt/db --size 64MiB
 [ "$(nbdctl volume list -q)" = db ]
 refuses 3 busy nbdctl umount db 8< /mnt/db/file
