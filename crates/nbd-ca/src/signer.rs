@@ -110,6 +110,11 @@ impl Signer {
         } else if holder.role.is_process() {
             hosts.push(service_dns_name(cluster));
         }
+        if holder.role == Role::Balancer && holder.machine().is_some() {
+            // `nbdctl balance` on a client passes TLS through, under the client's own address.
+            let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+            hosts.extend(loopback.into_iter().filter(|host| !holder.hosts.contains(host)));
+        }
         let mut params = CertificateParams::new(hosts).map_err(Error::signing)?;
         let organization = match &holder.project {
             Some(project) => format!("cinderblock:{}:{project}", holder.role),
