@@ -254,7 +254,9 @@ mod tests {
         let unoptimized = Vec::from_iter(unoptimized.map(|(name, _)| name.as_str()));
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let graph = Graph::parse(&super::metadata(root).unwrap()).unwrap();
-        for member in ["nbd-replica", "nbd-lb", "nbd-balance", "nbd-attach", "nbd-copy"] {
+        for member in
+            ["nbd-replica", "nbd-lb", "nbd-balance", "nbd-socket", "nbd-attach", "nbd-copy"]
+        {
             assert!(graph.members.iter().any(|it| it == member), "{member} is no member");
             assert_eq!(graph.reach(member, &unoptimized), [], "{member}");
         }

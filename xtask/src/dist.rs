@@ -35,8 +35,16 @@ use crate::{process, test};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The links to `nbdctl`.
-const SERVICES: [&str; 7] =
-    ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbd-csi", "nbd-docker", "nbd-kube"];
+const SERVICES: [&str; 8] = [
+    "nbd-replica",
+    "nbd-lb",
+    "nbd-control",
+    "nbd-attach",
+    "nbd-csi",
+    "nbd-docker",
+    "nbd-kube",
+    "nbd-socket",
+];
 
 /// The file with the checksums of all packages.
 const CHECKSUMS: &str = "SHA256SUMS";

@@ -6,7 +6,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, BorrowedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -143,13 +143,7 @@ struct Race {
 impl Target {
     /// The servers for the next connection. Those of `servers` keep their order, and come first.
     pub fn current_servers(&self) -> Vec<String> {
-        let learnt = self.tls.as_deref().filter(|_| self.follows_cluster).and_then(Addresses::load);
-        let Some(mut servers) = learnt.map(|it| it.nbd).filter(|it| !it.is_empty()) else {
-            return self.servers.clone();
-        };
-        let position = |server: &String| self.servers.iter().position(|it| it == server);
-        servers.sort_by_key(|server| position(server).unwrap_or(usize::MAX));
-        servers
+        current_servers(&self.servers, self.tls.as_deref().filter(|_| self.follows_cluster))
     }
 
     /// Whether both describe the same device. The cluster's addresses may have changed in between.
@@ -425,6 +419,15 @@ impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
         Self::Unavailable(error.to_string())
     }
+}
+
+/// The servers that the directory `tls` has learnt from the cluster, or else the `given` ones.
+/// Those that are in both keep their given order, and come first.
+pub fn current_servers(given: &[String], tls: Option<&Path>) -> Vec<String> {
+    let learnt = tls.and_then(Addresses::load).map(|it| it.nbd);
+    let Some(mut servers) = learnt.filter(|it| !it.is_empty()) else { return given.to_vec() };
+    servers.sort_by_key(|server| given.iter().position(|it| it == server).unwrap_or(usize::MAX));
+    servers
 }
 
 fn classify(error: ConnectError) -> DialError {

@@ -108,9 +108,9 @@ pub(crate) struct Status {
 
 /// The request counters of a device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Activity {
-    pub(crate) completed: u64,
-    pub(crate) in_flight: u64,
+pub struct Activity {
+    pub completed: u64,
+    pub in_flight: u64,
 }
 
 impl dyn Driver {

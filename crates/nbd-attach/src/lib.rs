@@ -23,7 +23,8 @@
 //! - [`direct_read`]: the child process that reads from an idle device.
 //! - `first_session`, `writer_file`: how a new device replaces the machine's earlier one.
 //! - `record`, `writer_id`: the state directory; the ID.
-//! - `refresher`: keeps the addresses and certificates of enrolled clients current.
+//! - `watchdog`: detects a server that answers nothing.
+//! - [`refresher`]: keeps the addresses and certificates of enrolled clients current.
 //! - [`risks`]: setups that can hang the machine.
 
 mod device;
@@ -38,21 +39,25 @@ mod machine;
 mod manager;
 pub mod program;
 mod record;
-mod refresher;
+pub mod refresher;
 pub mod risks;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 mod writer_file;
 mod writer_id;
 
 pub use device::{Device, SYS_BLOCK};
-pub use dial::{DialError, Migration, Session, Target};
+pub use dial::{DialError, Migration, Session, Target, current_servers};
+pub use driver::Activity;
 pub use driver::local::LocalDevice;
 pub use error::Error;
 pub use machine::{AttachOptions, Growth, Listed, Machine, State};
 pub use nbd_client::Preference;
 pub use program::Args;
 pub use record::STATE_DIRECTORY;
+pub use tcp::set_options as set_tcp_options;
+pub use watchdog::{Verdict, Watchdog};
 pub use writer_file::WriterFile;
 pub use writer_id::WriterId;

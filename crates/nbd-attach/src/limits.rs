@@ -20,7 +20,7 @@ pub(crate) const KEEPALIVE_MAX: Duration = Duration::from_secs(5);
 
 /// How long a device may be idle before the device manager reads from it. With [`STALL_TIMEOUT`],
 /// the device leaves a frozen server before the cluster's default writer timeout of 30 s ends.
-pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often the kernel checks whether an in-flight request has lost its connection. The kernel's
 /// timer adds up to 1.7 s. A lower value makes the kernel log more requests as possibly stuck.
@@ -36,10 +36,10 @@ pub(crate) const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(20 * 24
 pub(crate) const SHORT_OUTAGE: Duration = Duration::from_secs(1);
 
 /// How long a device is without a connection before its attempts to connect slow down.
-pub(crate) const LONG_OUTAGE: Duration = Duration::from_secs(5);
+pub const LONG_OUTAGE: Duration = Duration::from_secs(5);
 
 /// How often the task of a device reads its counters.
-pub(crate) const TICK: Duration = Duration::from_millis(500);
+pub const TICK: Duration = Duration::from_millis(500);
 
 /// How often the device manager looks for changes of which nobody notified it.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -55,13 +55,13 @@ pub(crate) const SUSPICION: Duration = Duration::from_secs(2);
 pub(crate) const SOCKET_TABLE_AGE: Duration = Duration::from_millis(250);
 
 /// The delay between attempts to connect, at first and in a [`LONG_OUTAGE`].
-pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
-pub(crate) const LONG_RETRY_DELAY: Duration = Duration::from_secs(1);
+pub const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub const LONG_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How long the servers may take to describe the volume, and then one of them to attach it. Each
 /// step can include an election.
-pub(crate) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
-pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
+pub const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long `attach` tries at least to replace the machine's earlier device. An election can delay
 /// the disconnect that frees the volume.

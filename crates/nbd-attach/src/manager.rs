@@ -6,7 +6,6 @@
 mod forwarder;
 mod probe;
 mod task;
-mod watchdog;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -95,7 +95,8 @@ async fn serve(args: Args) -> Result<(), Failure> {
         grow_interval: Some(args.grow_interval.get()).filter(|interval| !interval.is_zero()),
     };
     let machine = Machine::new(args.state_dir);
-    refresher::start(machine.directory.clone()).context("start a thread")?;
+    let state = machine.directory.clone();
+    refresher::start(move || refresher::directories(&state)).context("start a thread")?;
     let stop = async {
         let signal = signals.next().await;
         info!(?signal, "stopping");
@@ -125,7 +126,11 @@ fn lock_memory() {
     }
 }
 
-fn stall_timeout(text: &str) -> Result<HumanDuration, String> {
+/// Parses the value of `--stall-timeout`.
+///
+/// # Errors
+/// The text is no time from 1s to 1h.
+pub fn stall_timeout(text: &str) -> Result<HumanDuration, String> {
     let timeout = text.parse::<HumanDuration>().map_err(|error| error.to_string())?;
     let is_valid = (Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&timeout.get());
     is_valid.then_some(timeout).ok_or_else(|| "use a time from 1s to 1h".to_owned())

@@ -12,18 +12,21 @@ use crate::limits::REFRESH_CHECK_INTERVAL;
 use crate::record::StateDirectory;
 
 /// Where `nbdctl join` puts root's certificate. It must stay valid while no device exists.
-const CLIENT_DIRECTORY: &str = "/var/lib/cinderblock/tls/client";
+pub const CLIENT_DIRECTORY: &str = "/var/lib/cinderblock/tls/client";
 
-/// Starts the thread, which ends with the process.
-pub(crate) fn start(state: StateDirectory) -> io::Result<()> {
-    thread::Builder::new().name("nbd-refresh".to_owned()).spawn(move || run(&state)).map(drop)
+/// Starts a thread that keeps the `directories` current. It ends with the process.
+///
+/// # Errors
+/// The thread cannot be started.
+pub fn start(directories: impl Fn() -> BTreeSet<PathBuf> + Send + 'static) -> io::Result<()> {
+    thread::Builder::new().name("nbd-refresh".to_owned()).spawn(move || run(&directories)).map(drop)
 }
 
-fn run(state: &StateDirectory) {
+fn run(directories: &dyn Fn() -> BTreeSet<PathBuf>) {
     // Only the first of a series of failures is logged.
     let mut failing = BTreeSet::new();
     loop {
-        for dir in directories(state) {
+        for dir in directories() {
             let directory = dir.display();
             match refresh(&dir, RefreshPace::BACKGROUND) {
                 Ok(true) => _ = failing.remove(&dir),
@@ -40,7 +43,7 @@ fn run(state: &StateDirectory) {
 }
 
 /// The device manager itself reports the records that cannot be read.
-fn directories(state: &StateDirectory) -> BTreeSet<PathBuf> {
+pub(crate) fn directories(state: &StateDirectory) -> BTreeSet<PathBuf> {
     let devices = state.devices().unwrap_or_default().into_iter();
     let in_use = devices.filter_map(|device| state.read(device).ok()??.target.tls);
     in_use.chain([PathBuf::from(CLIENT_DIRECTORY)]).collect()

@@ -72,7 +72,10 @@ impl Established {
 ///
 /// A blocked send holds the driver's lock of the socket. Without the send timeout, nothing could
 /// take such a connection from the kernel.
-pub(crate) fn set_options(socket: impl AsFd, timeout: Duration) -> io::Result<()> {
+///
+/// # Errors
+/// The kernel refuses an option.
+pub fn set_options(socket: impl AsFd, timeout: Duration) -> io::Result<()> {
     let socket = socket.as_fd();
     sockopt::set_tcp_nodelay(socket, true)?;
     sockopt::set_socket_timeout(socket, Timeout::Send, Some(timeout))?;

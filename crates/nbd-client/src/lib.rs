@@ -28,5 +28,5 @@ pub use choice::{Answer, Candidate, InvalidPreference, Preference, Turn};
 pub use connection::{Connection, Options};
 pub use error::{ConnectError, ConnectionLost, Error};
 pub use listing::{canonical_name, describe, lacks_export, locate};
-pub use negotiation::Negotiation;
+pub use negotiation::{Features, Negotiation};
 pub use start_tls::begin_handshake;

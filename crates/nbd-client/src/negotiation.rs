@@ -1,9 +1,10 @@
-//! Only the handshake, for a caller that gives the socket to the kernel afterwards.
+//! Only the handshake, for a caller that gives the socket to the kernel or forwards requests.
 
 use bytes::BytesMut;
 use nbd_proto::option::InfoRequests;
 use nbd_proto::{
-    ClientEvent, ClientGoal, ClientHandshake, ClientOptions, ExportName, RemoteExport, ReplyStyle,
+    Attached, ClientEvent, ClientGoal, ClientHandshake, ClientOptions, ExportName, RemoteExport,
+    ReplyStyle,
 };
 use nbd_tls::{Stream, Tls};
 use tokio::io::AsyncReadExt as _;
@@ -12,17 +13,25 @@ use tokio::net::TcpStream;
 use crate::error::ConnectError;
 use crate::start_tls::{begin_handshake, send};
 
-/// A connection in its handshake. It asks for no structured replies, because the kernel does not
-/// know them. No call has a deadline of its own.
+/// A connection in its handshake. By default it asks for no structured replies, because the kernel
+/// does not know them. No call has a deadline of its own.
 ///
 /// After [`ConnectError::Refused`], the caller may try another name. Other errors are final.
 #[derive(Debug)]
 pub struct Negotiation(Option<State>);
 
+/// The extensions of the protocol that a connection uses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Features {
+    pub replies: ReplyStyle,
+    /// Whether `base:allocation` is selected.
+    pub allocation_context: bool,
+}
+
 #[derive(Debug)]
 enum State {
     /// The server's greeting is unread.
-    New { tcp: TcpStream, address: String, tls: Option<Tls> },
+    New { tcp: TcpStream, address: String, tls: Option<Tls>, features: Features },
     /// The server waits for the next option.
     Idle(Box<(Stream, ClientHandshake)>),
 }
@@ -30,7 +39,17 @@ enum State {
 impl Negotiation {
     /// Takes a new connection to `address` (`host:port`). With `tls`, no name is sent unencrypted.
     pub fn new(tcp: TcpStream, address: &str, tls: Option<Tls>) -> Self {
-        Self(Some(State::New { tcp, address: address.to_owned(), tls }))
+        Self::with_features(tcp, address, tls, Features::default())
+    }
+
+    /// Like [`Self::new`], and asks for `features`. The server may grant fewer.
+    pub fn with_features(
+        tcp: TcpStream,
+        address: &str,
+        tls: Option<Tls>,
+        features: Features,
+    ) -> Self {
+        Self(Some(State::New { tcp, address: address.to_owned(), tls, features }))
     }
 
     /// Sends `NBD_OPT_INFO`, and asks for the canonical name, the description and the locality.
@@ -49,16 +68,30 @@ impl Negotiation {
     ///
     /// # Errors
     /// The connection fails, or the server refuses or violates the protocol.
-    pub async fn attach(
-        mut self,
-        export: &ExportName,
-    ) -> Result<(Stream, RemoteExport), ConnectError> {
+    pub async fn attach(self, export: &ExportName) -> Result<(Stream, RemoteExport), ConnectError> {
+        self.go(export).await.map(|(stream, attached)| (stream, attached.export))
+    }
+
+    /// Like [`Self::attach`], and also returns what the server has granted.
+    ///
+    /// # Errors
+    /// See [`Self::attach`].
+    pub async fn go(mut self, export: &ExportName) -> Result<(Stream, Attached), ConnectError> {
         match (self.ask(ClientGoal::Go, export).await?, self.0) {
-            (ClientEvent::Attached(attached), Some(State::Idle(idle))) => {
-                Ok((idle.0, attached.export))
-            }
+            (ClientEvent::Attached(attached), Some(State::Idle(idle))) => Ok((idle.0, attached)),
             _ => Err(ConnectError::UnexpectedReply),
         }
+    }
+
+    /// Sends `NBD_OPT_LIST`, and gives the name and the description of each export to `found`.
+    ///
+    /// # Errors
+    /// As for [`Self::describe`]. An incomplete list ends with [`ConnectError::Refused`].
+    pub async fn list(
+        &mut self,
+        found: impl FnMut(ExportName, String),
+    ) -> Result<(), ConnectError> {
+        self.ask_with(ClientGoal::List, &ExportName::default(), found).await.map(drop)
     }
 
     /// Ends the handshake, so that the server does not log a lost client.
@@ -75,13 +108,22 @@ impl Negotiation {
         goal: ClientGoal,
         export: &ExportName,
     ) -> Result<ClientEvent, ConnectError> {
+        self.ask_with(goal, export, |_, _| {}).await
+    }
+
+    async fn ask_with(
+        &mut self,
+        goal: ClientGoal,
+        export: &ExportName,
+        mut listed: impl FnMut(ExportName, String),
+    ) -> Result<ClientEvent, ConnectError> {
         let (mut stream, mut handshake) = match self.0.take().ok_or(ConnectError::Closed)? {
-            State::New { tcp, address, tls } => {
+            State::New { tcp, address, tls, features } => {
                 let options = ClientOptions {
                     export: export.clone(),
                     goal,
-                    replies: ReplyStyle::Simple,
-                    allocation_context: false,
+                    replies: features.replies,
+                    allocation_context: features.allocation_context,
                     info: InfoRequests {
                         name: true,
                         description: true,
@@ -101,6 +143,7 @@ impl Negotiation {
             let event = handshake.receive(&mut input)?;
             send(&mut stream, &mut handshake).await?;
             match event {
+                Some(ClientEvent::Listed { name, description }) => listed(name, description),
                 Some(event) => break event,
                 None if stream.read_buf(&mut input).await? == 0 => {
                     return Err(ConnectError::Closed);

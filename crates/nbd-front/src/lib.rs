@@ -25,7 +25,6 @@
 //! - `relay_stream`: the socket of a relay, for both ends. `output`: a socket's send queue.
 //! - `loopback`: tunes connections within one machine.
 //! - `buffer_pool`: reuses the buffers of large reads.
-//! - `socket_end`: tells whether the peer of a socket has closed it.
 //! - [`finder`]: leader discovery.
 //! - `sessions`: the list of attached clients.
 //! - `volumes`: automatic creation of volumes.
@@ -45,7 +44,6 @@ mod relay_stream;
 mod route;
 mod sessions;
 mod shard_client;
-mod socket_end;
 mod time;
 mod volumes;
 

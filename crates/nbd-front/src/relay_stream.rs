@@ -6,6 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use nbd_net::socket_end;
 use nbd_net::{Connector, SILENCE_MAX};
 use nbd_planted::{Fault, is_planted};
 use nbd_relay::{Decoder, Frame, FrameError, HEADER_BYTES, PREAMBLE};
@@ -15,8 +16,8 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt as _, Interest, Ready};
 
 use crate::limits::INPUT_READ_BYTES;
+use crate::loopback;
 use crate::output::Output;
-use crate::{loopback, socket_end};
 
 /// Idle time before and between TCP keepalive probes. The kernel drops the connection after
 /// `TCP_USER_TIMEOUT` without a response. Busy relays use [`nbd_relay::ALIVE_INTERVAL`].

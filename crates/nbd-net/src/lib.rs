@@ -5,6 +5,7 @@
 //! - [`mod@listen`]: [`listen()`] opens a listening socket, and waits until the machine has the
 //!   address.
 //! - [`own_address`]: the addresses of this machine.
+//! - [`socket_end`]: tells whether the peer of a socket has closed it.
 //! - [`splice`]: forwards bytes between two connections within the kernel.
 //! - [`set_options`]: socket options for client traffic.
 //! - [`PeerWatch`]: detects that the peer's machine is dead.
@@ -20,6 +21,7 @@ pub mod own_address;
 mod pauses;
 mod peer_watch;
 mod socket_diag;
+pub mod socket_end;
 pub mod splice;
 
 pub use backoff::Backoff;

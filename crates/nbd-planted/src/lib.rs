@@ -365,12 +365,26 @@ faults! {
         LimitStarves = "limit-starves",
     }
 
-    /// The faults that only the simulation of `nbd-placement` finds, with their names.
+    /// The faults that the simulation of `nbd-placement` finds, with their names.
     OF_PLANNER {
         /// The brake for outages counts nodes, so one machine with many disks stops all repairs.
         BrakeCountsDisks = "brake-counts-disks",
         /// Replicas leave a node to make room, but nothing keeps others from taking that room.
         RoomRefilled = "room-refilled",
+    }
+
+    /// The faults of the local socket, with their names. The tests of `nbd-socket` find them.
+    OF_SOCKET {
+        /// The requests of a shared writer are repeated at the next server.
+        SharedWriterResent = "shared-writer-resent",
+        /// A writer reconnects under its first export name, which no fence refuses.
+        AttachesAfterFence = "attaches-after-fence",
+        /// The requests of a client that has closed its socket are repeated.
+        ResendsForGoneClient = "resends-for-gone-client",
+        /// The client gets the parts of a reply before the reply is complete.
+        HalfReply = "half-reply",
+        /// A connection that is given up gets `NBD_CMD_DISC`.
+        DisconnectsOldConnection = "disconnects-old-connection",
     }
 
     /// The faults of splits, with their names.

@@ -141,6 +141,8 @@ pub enum ExportRefusal {
     /// The export is temporarily unavailable for the given reason, such as a missing leader:
     /// `NBD_REP_ERR_PLATFORM`.
     Platform(&'static str),
+    /// Another server has refused with this reply type and text.
+    Forwarded(u32, String),
 }
 
 /// The reply format, ordered by capability. Extended replies imply extended requests.

@@ -22,7 +22,7 @@ pub(crate) use nbd_api_client::{ApiResponse, ListScope, Reply, Request, Url};
 pub(crate) use self::client::Client;
 pub(crate) use self::enrolled::{is_enrolled, open_tls};
 pub(crate) use self::events::WatchEvent;
-pub(crate) use self::settings::{ApiFlags, Format, Settings, user_file};
+pub(crate) use self::settings::{ApiFlags, Format, MACHINE_FILE, Settings, user_file};
 pub(crate) use self::wait::WaitFlags;
 use crate::labels::Label;
 

@@ -26,6 +26,7 @@ mod failure;
 mod help;
 mod human;
 mod labels;
+mod local_socket;
 mod nbd_address;
 mod once;
 mod output;

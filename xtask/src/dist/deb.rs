@@ -13,8 +13,11 @@ use crate::process;
 /// The project has no mail address. `DEBFULLNAME` and `DEBEMAIL` name another maintainer.
 const MAINTAINER: (&str, &str) = ("Cinderblock maintainers", "maintainers@cinderblock.invalid");
 
-/// The only file of the package in `/etc`.
-const NEEDRESTART: &str = "etc/needrestart/conf.d/cinderblock.conf";
+/// The files of the package in `/etc`, after their names in `deploy/debian`.
+const SETTINGS: [(&str, &str); 2] = [
+    ("libvirt-qemu.apparmor", "etc/apparmor.d/abstractions/libvirt-qemu.d/cinderblock"),
+    ("needrestart.conf", "etc/needrestart/conf.d/cinderblock.conf"),
+];
 
 const CHANGELOG: &str = "usr/share/doc/cinderblock/changelog";
 
@@ -24,7 +27,7 @@ pub(super) fn make(release: &Release<'_>, output: &Path) -> anyhow::Result<(Path
     tree.install(release, "usr", Prefix::System)?;
     tree.copy(&debian.join("copyright"), "usr/share/doc/cinderblock/copyright")?;
     tree.copy(&debian.join("lintian-overrides"), "usr/share/lintian/overrides/cinderblock")?;
-    tree.copy(&debian.join("needrestart.conf"), NEEDRESTART)?;
+    SETTINGS.iter().try_for_each(|(from, to)| tree.copy(&debian.join(from), to))?;
     tree.write(CHANGELOG, changelog(release)?)?;
     let mut gzip = Command::new("gzip");
     gzip.current_dir(tree.path()).args(["-9", "--no-name", "--recursive"]);
@@ -36,10 +39,10 @@ pub(super) fn make(release: &Release<'_>, output: &Path) -> anyhow::Result<(Path
         names.push(file.strip_prefix(tree.path())?.to_owned());
     }
     // dpkg keeps the checksums of configuration files elsewhere.
-    names.retain(|name| name != Path::new(NEEDRESTART));
+    names.retain(|name| !name.starts_with("etc"));
     let sums = process::output(Command::new("md5sum").current_dir(tree.path()).args(names))?;
     tree.write("DEBIAN/md5sums", sums)?;
-    tree.write("DEBIAN/conffiles", format!("/{NEEDRESTART}\n"))?;
+    tree.write("DEBIAN/conffiles", SETTINGS.map(|(_, path)| format!("/{path}\n")).concat())?;
     tree.write("DEBIAN/control", control(release, &debian.join("control"), kib)?)?;
     for script in ["postinst", "prerm", "postrm"] {
         tree.copy_executable(&debian.join(script), &format!("DEBIAN/{script}"))?;

@@ -63,6 +63,8 @@ fn the_archive_the_deb_and_the_chart_have_all_files() {
         has("lib/systemd/system/nbd-volume@.service", &[&format!("={prefix}/bin/nbdctl attach")]);
         has("lib/systemd/system/nbd-docker.service", &[&format!("={prefix}/bin/nbd-docker\n")]);
         has("lib/systemd/system/nbd-backup.service", &[&format!("={prefix}/bin/nbdctl backup")]);
+        has("lib/systemd/system/nbd-socket.service", &[&format!("={prefix}/bin/nbd-socket ")]);
+        has("lib/systemd/system/nbd-socket.socket", &["SocketGroup=cinderblock-nbd\n"]);
         has("lib/systemd/system/nbd-backup.timer", &["OnCalendar="]);
         has("share/man/man8/nbd-docker.8", &["NBD_DOCKER_PROJECT"]);
         has("share/man/man8/nbd-csi.8", &["CSI_ENDPOINT"]);

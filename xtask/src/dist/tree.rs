@@ -11,7 +11,8 @@ use tempfile::TempDir;
 use super::{Release, SERVICES};
 
 /// Files of the checkout, and their paths below the prefix.
-const COPIES: [(&str, &str); 7] = [
+const COPIES: [(&str, &str); 8] = [
+    ("deploy/systemd/nbd-socket.socket", "lib/systemd/system/nbd-socket.socket"),
     ("deploy/systemd/nbd-backup.timer", "lib/systemd/system/nbd-backup.timer"),
     ("deploy/systemd/cinderblock.sysusers", "lib/sysusers.d/cinderblock.conf"),
     ("deploy/systemd/cinderblock.tmpfiles", "lib/tmpfiles.d/cinderblock.conf"),

@@ -18,7 +18,6 @@ use tracing::{error, info, warn};
 use super::Settings;
 use super::forwarder::Forwarder;
 use super::probe::Probe;
-use super::watchdog::{Verdict, Watchdog};
 use crate::device::Device;
 use crate::dial::{Claim, DialError, Session};
 use crate::driver::{Status, Timeouts};
@@ -28,6 +27,7 @@ use crate::limits::{
 };
 use crate::machine::{Growth, Machine};
 use crate::record::{Locked, Record};
+use crate::watchdog::{Verdict, Watchdog};
 
 #[derive(Debug)]
 pub(super) struct Task {

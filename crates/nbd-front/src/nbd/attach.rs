@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use nbd_access::Principal;
 use nbd_model::{Access, WriterId, WriterMode};
+use nbd_net::socket_end;
 use nbd_net::splice::Unsent;
 use nbd_proto::{
     ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, ResolvePurpose,
@@ -27,7 +28,6 @@ use super::{rules, start_tls};
 use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, RESOLVE_MAX};
 use crate::sessions::{BackendAddress, ForwardingMode, Meter, SessionDetails};
 use crate::shard_client::{ClientInfo, SessionClient};
-use crate::socket_end;
 
 /// Serves one connection from its first byte to its last.
 pub(super) async fn serve(stream: TcpStream, origin: ConnectionOrigin, front: &Arc<Front>) {

@@ -17,6 +17,7 @@
 use std::io;
 use std::time::Duration;
 
+use nbd_net::socket_end;
 use nbd_net::{Connector, SILENCE_MAX, pauses};
 use nbd_relay::{ALIVE_INTERVAL, FromCaller, Hello};
 use nbd_rpc::Security;
@@ -25,7 +26,6 @@ use socket2::SockRef;
 use super::{ReceiveStatus, RelayStream};
 use crate::local::BoxFuture;
 use crate::route::LeaderAddress;
-use crate::socket_end;
 
 /// How long the front end's machine may be silent.
 const CALLER_SILENCE_MAX: Duration = Duration::from_secs(4);

@@ -740,6 +740,9 @@ impl<'a> From<&'a ExportRefusal> for FinalReply<'a> {
                 Self(option_reply::ERR_SHUTDOWN, "the server is being shut down")
             }
             ExportRefusal::Platform(text) => Self(option_reply::ERR_PLATFORM, text),
+            ExportRefusal::Forwarded(error, text) => {
+                Self(error | option_reply::ERROR_BIT, clip(text, ERROR_TEXT_BYTES_MAX))
+            }
         }
     }
 }

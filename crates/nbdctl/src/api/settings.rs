@@ -16,7 +16,7 @@ use serde::Deserialize;
 use crate::failure::Failure;
 
 /// The configuration file for users who have none, such as root and the systemd units.
-const MACHINE_FILE: &str = "/etc/cinderblock/nbdctl.toml";
+pub(crate) const MACHINE_FILE: &str = "/etc/cinderblock/nbdctl.toml";
 
 /// Replaces [`MACHINE_FILE`].
 const MACHINE_FILE_ENV: &str = "NBDCTL_MACHINE_CONFIG";
@@ -87,6 +87,11 @@ pub(crate) struct ApiFlags {
 }
 
 impl ApiFlags {
+    /// Whether a flag or a variable names a TLS directory.
+    pub(crate) fn names_tls(&self) -> bool {
+        self.tls.is_some() || env::var_os(TLS_ENV).is_some_and(|dir| !dir.is_empty())
+    }
+
     /// The flags for a second cluster, which must not get the token or certificates of the first.
     pub(crate) fn only_file(config: PathBuf) -> Self {
         Self { config: Some(config), ignores_variables: true, ..Self::default() }
@@ -191,6 +196,8 @@ pub(crate) struct Settings {
     pub(crate) token: Option<Token>,
     /// The TLS directory, if one is set.
     pub(crate) tls: Option<PathBuf>,
+    /// The public address of this machine, if the file names one.
+    pub(crate) nat_address: Option<IpAddr>,
     pub(crate) format: Format,
     /// Whether tables have column headers.
     pub(crate) headers: bool,
@@ -269,6 +276,7 @@ impl Settings {
             is_other_server,
             nbd: file.nbd.map(AddressList::joined),
             is_nbd_learnt,
+            nat_address: file.nat_address,
             token,
             tls,
             format,

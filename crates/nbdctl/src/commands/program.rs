@@ -51,6 +51,9 @@ pub(crate) enum Service {
     /// The device manager, which reconnects the block devices of this machine.
     #[value(name = Self::Attach.name())]
     Attach,
+    /// The forwarder behind the local socket, for the virtual machines of this host.
+    #[value(name = Self::Socket.name())]
+    Socket,
     /// The CSI driver for Kubernetes.
     #[value(name = Self::Csi.name())]
     Csi,
@@ -78,6 +81,7 @@ impl Service {
             Self::LoadBalancer => "nbd-lb",
             Self::Control => "nbd-control",
             Self::Attach => "nbd-attach",
+            Self::Socket => "nbd-socket",
             Self::Csi => "nbd-csi",
             Self::Docker => "nbd-docker",
             Self::Kube => "nbd-kube",
@@ -91,6 +95,7 @@ impl Service {
             Self::LoadBalancer => nbd_lb::Args::command(),
             Self::Control => nbd_control::Args::command(),
             Self::Attach => nbd_attach::Args::command(),
+            Self::Socket => nbd_socket::Args::command(),
             Self::Csi => nbd_csi::Args::command(),
             Self::Docker => nbd_docker::Args::command(),
             Self::Kube => nbd_kube::Args::command(),
@@ -105,6 +110,7 @@ impl Service {
             Self::LoadBalancer => self.parse_and_run(words, nbd_lb::program::run),
             Self::Control => self.parse_and_run(words, nbd_control::program::run),
             Self::Attach => self.parse_and_run(words, nbd_attach::program::run),
+            Self::Socket => self.parse_and_run(words, nbd_socket::program::run),
             Self::Csi => self.parse_and_run(words, nbd_csi::program::run),
             Self::Docker => self.parse_and_run(words, nbd_docker::program::run),
             Self::Kube => self.parse_and_run(words, nbd_kube::program::run),

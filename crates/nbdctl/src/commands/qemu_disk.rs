@@ -15,12 +15,13 @@ use nbd_copy::volume_ref;
 use nbd_model::writer::WriterRefusal;
 use nbd_proto::ExportName;
 use nbd_service::{HostPort, HumanDuration, stderr};
+use nbd_socket::{GROUP, SYSTEM_PATH};
 
 use crate::api::{ApiFlags, Settings};
 use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::nbd_address::{NbdServer, block_on};
 use crate::output::CommandContext;
-use crate::shell;
+use crate::{local_socket, shell};
 
 pub(crate) const HELP: &str = "\
 Each call makes a new writer ID, and the output of earlier calls stops working. Give the output to
@@ -28,7 +29,7 @@ only one virtual machine. The exit code is 2 if the volume is missing, and 3 if 
 With --incoming, a running machine keeps the volume until the new one writes.
 
 Examples:
-  nbdctl qemu-disk vm1 --nbd lb.example -- qemu-system-x86_64 -m 2G
+  nbdctl qemu-disk vm1 -- qemu-system-x86_64 -m 2G
   nbdctl qemu-disk vm1-data --libvirt --migratable --target vdb > disk.xml";
 
 /// Flags of `nbdctl qemu-disk`.
@@ -50,8 +51,8 @@ pub(crate) struct Args {
     #[arg(long)]
     incoming: bool,
 
-    /// The NBD address of a load balancer. Of a list, qemu gets the nearest one. Default:
-    /// `nbd` of the configuration file, else 127.0.0.1:10809.
+    /// The NBD address of a load balancer. Of a list, qemu gets the nearest one. Default: the local
+    /// socket of `init` or `join`, else `nbd` of the configuration file, else 127.0.0.1:10809.
     #[arg(long, env = "NBDCTL_NBD", value_name = "ADDR")]
     #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
     nbd: Vec<NbdServer>,
@@ -77,10 +78,18 @@ pub(crate) struct Args {
 #[derive(Debug)]
 struct Disk<'a> {
     name: &'a str,
-    server: &'a HostPort,
+    route: Route<'a>,
     export: &'a str,
-    tls: Option<&'a Path>,
     reconnect_seconds: u32,
+}
+
+/// How qemu reaches the cluster.
+#[derive(Debug, Clone, Copy)]
+enum Route<'a> {
+    /// Through a forwarder, which has the addresses and the certificate.
+    Socket(&'a Path),
+    /// qemu keeps this address, and the certificate of this TLS directory.
+    Server(&'a HostPort, Option<&'a Path>),
 }
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
@@ -88,16 +97,20 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         let failure = Failure::usage("qemu-disk needs the name of a volume, without @");
         return Err(failure.hint("for a snapshot, make a clone with `nbdctl volume clone`"));
     }
+    let is_direct = !args.nbd.is_empty() || api_flags.names_tls();
     let servers = if args.nbd.is_empty() { NbdServer::configured(api_flags)? } else { args.nbd };
-    let tls =
-        Settings::load(&NbdServer::complete(&servers, api_flags)?)?.tls.map(std::path::absolute);
-    let tls = tls.transpose().context("find the TLS directory")?;
+    let settings = Settings::load(&NbdServer::complete(&servers, api_flags)?)?;
+    let tls = settings.tls.map(std::path::absolute).transpose();
+    let tls = tls.context("find the TLS directory")?;
+    let may_forward = !is_direct && settings.nbd.is_some();
+    let socket = local_socket::path_for(&settings.config);
+    let has_socket = may_forward && local_socket::answers(&socket);
     let all = NbdServer::all(&servers, tls.as_deref())?;
     // A reader gets an answer even while another writer has the volume.
     let reader = format!("{}@ro", args.volume).parse().unwrap_or_else(|_| args.volume.clone());
     let server = block_on(all.nearest(&reader, Duration::MAX))?;
     let mut out = CommandContext::new(api_flags)?.out;
-    let target = Target {
+    let mut target = Target {
         volume: volume_ref::volume_name(&args.volume).to_owned(),
         writer_id: WriterId::random(),
         read_only: false,
@@ -112,26 +125,43 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         },
         tls,
     };
-    let disk = Disk {
-        name: &args.target,
-        server,
-        export: &export_name(&target),
-        tls: target.tls.as_deref(),
-        reconnect_seconds: args.reconnect_delay,
-    };
+    let (export, tls) = (export_name(&target), target.tls.clone());
+    let (name, reconnect_seconds) = (&*args.target, args.reconnect_delay);
+    let disk = |route| Disk { name, route, export: &export, reconnect_seconds };
+    let route =
+        if has_socket { Route::Socket(&socket) } else { Route::Server(server, tls.as_deref()) };
     // An error in the text must come first, because the new writer ID ends the old one.
-    let text = if args.libvirt { disk.xml()? } else { shell::line(&disk.options()?) + "\n" };
+    let text =
+        if args.libvirt { disk(route).xml()? } else { shell::line(&disk(route).options()?) + "\n" };
     register(&target, args.retry_for.get())?;
-    if servers.len() > 1 {
-        stderr::print_line(&format!("warning: qemu takes one address, so it uses only {server}"));
+    target.servers = servers.iter().map(ToString::to_string).collect();
+    let is_private = may_forward && !has_socket && !args.command.is_empty();
+    let private = is_private.then(|| local_socket::start_private(&target, settings.nat_address));
+    let private = private.transpose()?;
+    let route = private.as_deref().map_or(route, Route::Socket);
+    if let Route::Server(..) = route {
+        if servers.len() > 1 {
+            stderr::print_line(&format!(
+                "warning: qemu takes one address, so it uses only {server}"
+            ));
+        }
+        if may_forward && settings.is_nbd_learnt {
+            stderr::print_line(&hint_without_socket(&socket));
+        }
     }
-    if let Some(tls) = disk.tls.filter(|_| args.libvirt) {
-        let tls = tls.display();
-        stderr::print_line(&format!("set nbd_tls_x509_cert_dir in libvirt's qemu.conf to {tls}"));
-    }
+    route.libvirt_setup().filter(|_| args.libvirt).iter().for_each(|it| stderr::print_line(it));
     let Some((program, words)) = args.command.split_first() else { return out.print(&text) };
-    let error = Command::new(program).args(words).args(disk.options()?).exec();
+    let error = Command::new(program).args(words).args(disk(route).options()?).exec();
     Err(Failure::new(FAILED, format!("cannot run {}: {error}", Path::new(program).display())))
+}
+
+fn hint_without_socket(socket: &Path) -> String {
+    let remedy = if socket == Path::new(SYSTEM_PATH) {
+        "run `systemctl enable --now nbd-socket.socket`, and repeat this command as root"
+    } else {
+        "let this command start qemu, with `-- qemu-system-x86_64 ...`"
+    };
+    format!("hint: for a disk that outlasts its server and its certificate, {remedy}")
 }
 
 /// The name under which qemu attaches, once the writer ID is registered.
@@ -153,18 +183,40 @@ pub(super) fn register(target: &Target, retry_for: Duration) -> Result<(), Failu
     })
 }
 
+impl Route<'_> {
+    /// What libvirt needs beside the disk.
+    fn libvirt_setup(self) -> Option<String> {
+        match self {
+            Self::Socket(path) => (path == Path::new(SYSTEM_PATH)).then(|| {
+                format!(
+                    "qemu's user must be in the group {GROUP}: run `usermod -aG {GROUP} \
+                     libvirt-qemu` once on each host"
+                )
+            }),
+            Self::Server(_, tls) => tls.map(|tls| {
+                format!("set nbd_tls_x509_cert_dir in libvirt's qemu.conf to {}", tls.display())
+            }),
+        }
+    }
+}
+
 impl Disk<'_> {
     fn options(&self) -> Result<Vec<String>, Failure> {
         let Self { name, reconnect_seconds, .. } = self;
-        let (host, port, export) = (self.host(), self.server.port(), option_value(self.export));
+        let server = match self.route {
+            Route::Socket(path) => format!("unix,server.path={}", option_value(text_of(path)?)),
+            Route::Server(at, _) => {
+                format!("inet,server.host={},server.port={}", host_of(at), at.port())
+            }
+        };
         let mut blockdev = format!(
-            "driver=nbd,node-name={name},server.type=inet,server.host={host},server.port={port},\
-             export={export},reconnect-delay={reconnect_seconds},discard=unmap"
+            "driver=nbd,node-name={name},server.type={server},export={},\
+             reconnect-delay={reconnect_seconds},discard=unmap",
+            option_value(self.export)
         );
         let mut words = Vec::new();
-        if let Some(tls) = self.tls {
-            let invalid = || Failure::usage(format!("{} is not UTF-8; rename it", tls.display()));
-            let tls = option_value(tls.to_str().ok_or_else(invalid)?);
+        if let Route::Server(_, Some(tls)) = self.route {
+            let tls = option_value(text_of(tls)?);
             let object = format!("tls-creds-x509,id={name}-tls,endpoint=client,dir={tls}");
             words.extend(["-object".to_owned(), object]);
             blockdev = format!("{blockdev},tls-creds={name}-tls");
@@ -176,26 +228,37 @@ impl Disk<'_> {
 
     fn xml(&self) -> Result<String, Failure> {
         let Self { name, reconnect_seconds, .. } = self;
-        let (host, port, export) = (self.host(), self.server.port(), xml_value(self.export)?);
-        let tls = if self.tls.is_some() { " tls='yes'" } else { "" };
+        let export = xml_value(self.export)?;
+        let host = match self.route {
+            Route::Socket(path) => {
+                format!("transport='unix' socket='{}'", xml_value(text_of(path)?)?)
+            }
+            Route::Server(at, _) => format!("name='{}' port='{}'", host_of(at), at.port()),
+        };
+        let tls = if matches!(self.route, Route::Server(_, Some(_))) { " tls='yes'" } else { "" };
         Ok(format!(
             "\
 <disk type='network' device='disk'>
   <target dev='{name}' bus='virtio'/>
   <driver name='qemu' type='raw' discard='unmap' error_policy='stop' rerror_policy='stop'/>
   <source protocol='nbd' name='{export}'{tls}>
-    <host name='{host}' port='{port}'/>
+    <host {host}/>
     <reconnect delay='{reconnect_seconds}'/>
   </source>
 </disk>
 "
         ))
     }
+}
 
-    /// qemu and libvirt take an IPv6 address without brackets.
-    fn host(&self) -> &str {
-        self.server.host().trim_matches(['[', ']'])
-    }
+/// qemu and libvirt take an IPv6 address without brackets.
+fn host_of(server: &HostPort) -> &str {
+    server.host().trim_matches(['[', ']'])
+}
+
+fn text_of(path: &Path) -> Result<&str, Failure> {
+    path.to_str()
+        .ok_or_else(|| Failure::usage(format!("{} is not UTF-8; rename it", path.display())))
 }
 
 /// In an option of qemu, a single comma ends the value.
@@ -235,14 +298,18 @@ mod tests {
 
     #[test]
     fn names_stay_text_in_xml() {
-        let (server, tls) = (&"[::1]:7".parse().unwrap(), Some(Path::new("/tls")));
-        let disk = Disk { name: "vdb", server, export: "a'<&\né,b", tls, reconnect_seconds: 9 };
+        let server = "[::1]:7".parse().unwrap();
+        let route = Route::Server(&server, Some(Path::new("/tls")));
+        let disk = Disk { name: "vdb", route, export: "a'<&\né,b", reconnect_seconds: 9 };
         let source = "
   <source protocol='nbd' name='a&#39;&#60;&#38;&#10;&#233;,b' tls='yes'>
     <host name='::1' port='7'/>
     <reconnect delay='9'/>";
         let xml = disk.xml().unwrap();
         assert!(xml.contains(source), "{xml}");
+        let local = Disk { route: Route::Socket(Path::new("/a'b,c")), ..disk };
+        assert!(local.xml().unwrap().contains("<host transport='unix' socket='/a&#39;b,c'/>"));
+        assert!(local.options().unwrap()[1].contains("server.type=unix,server.path=/a'b,,c,"));
         for export in ["\x1b", "\u{ffff}"] {
             assert!(Disk { export, ..disk }.xml().is_err(), "{export:?}");
         }

@@ -3,9 +3,11 @@
 mod domain;
 
 use std::io::{self, IsTerminal as _, Read as _};
+use std::path::Path;
 use std::time::Duration;
 
 use nbd_attach::{Error, Migration, Target, WriterId};
+use nbd_client::Address;
 use nbd_copy::volume_ref::TLS_HINT;
 use nbd_model::writer::Place;
 use nbd_service::stderr;
@@ -13,9 +15,9 @@ use nbd_service::stderr;
 use super::qemu_disk::{export_name, register, xml_value};
 use crate::api::{ApiFlags, Settings};
 use crate::failure::{CONFLICT, Failure};
-use crate::human;
-use crate::nbd_address::block_on;
+use crate::nbd_address::{NbdServer, block_on};
 use crate::output::CommandContext;
+use crate::{human, local_socket};
 
 pub(crate) const HELP: &str = "\
 Reads the XML of a running virtual machine from the standard input. Each disk from `nbdctl qemu-disk
@@ -37,7 +39,7 @@ const RETRY_FOR: Duration = Duration::from_secs(2);
 
 pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut out = CommandContext::new(api_flags)?.out;
-    let tls = Settings::load(api_flags)?.tls;
+    let Settings { tls, config, .. } = Settings::load(api_flags)?;
     let refuse = |why: String| Failure::usage(why).hint(INPUT_HINT);
     let mut xml = read_input().map_err(refuse)?;
     let disks = domain::disks(&xml).map_err(refuse)?;
@@ -52,16 +54,20 @@ pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut targets = Vec::new();
     // The last disk comes first, so that a replacement does not move the remaining ones.
     for disk in disks.into_iter().rev() {
+        let (servers, uses_tls) = match disk.server {
+            Address::Tcp(server) => (vec![server], disk.uses_tls),
+            Address::Unix(socket) => (servers_behind(&socket, &config, api_flags)?, true),
+        };
         let source = Target {
             volume: disk.volume,
             writer_id: disk.writer_id,
             read_only: false,
             snapshot: None,
-            servers: vec![disk.server.to_string()],
+            servers,
             follows_cluster: false,
             preference: nbd_attach::Preference::IN_ORDER,
             migration: Migration::Migratable,
-            tls: tls.clone().filter(|_| disk.uses_tls),
+            tls: tls.clone().filter(|_| uses_tls),
         };
         check_source(&source).map_err(|failure| with_volume(failure, &source))?;
         let target =
@@ -73,6 +79,16 @@ pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
         register(target, RETRY_FOR).map_err(|failure| with_volume(failure, target))?;
     }
     out.print(&xml)
+}
+
+/// The servers of the file `config`, which must belong to the socket.
+fn servers_behind(socket: &Path, config: &Path, flags: &ApiFlags) -> Result<Vec<String>, Failure> {
+    if socket != local_socket::path_for(config) {
+        let (socket, config) = (human::visible(&socket.to_string_lossy()), config.display());
+        return Err(Failure::usage(format!("a disk uses {socket}, which is not that of {config}"))
+            .hint("run the command as root, or name the socket's nbdctl.toml with --config"));
+    }
+    Ok(NbdServer::configured(flags)?.iter().map(ToString::to_string).collect())
 }
 
 fn read_input() -> Result<String, String> {

@@ -32,7 +32,7 @@ pub(super) fn check_none_is_enabled(shell: &Shell<'_>) -> anyhow::Result<()> {
 
 /// Starts a cluster as docs/FILES.md says, stores an image, and tries the other units.
 pub(super) fn start(shell: &Shell<'_>, prefix: &str) -> anyhow::Result<()> {
-    let others = "nbd-{lb,lb-takeover,control,balance,attach,docker,backup,volume@vol1}";
+    let others = "nbd-{lb,lb-takeover,control,balance,attach,docker,socket,backup,volume@vol1}";
     let findings =
         shell.run(&format!("systemd-analyze verify {{{REPLICAS},{others}}}.service 2>&1"))?;
     ensure!(findings.is_empty(), "the units have mistakes:\n{findings}");

@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::process::Command;
 
-const SERVICES: [&str; 4] = ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach"];
+const SERVICES: [&str; 5] = ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbd-socket"];
 
 /// The only units of the host that the machines have, if the host has them.
 const HOST_UNITS: [&str; 3] =
@@ -69,7 +69,7 @@ fn assemble(directory: &Path, program: &Path) {
         let name = entry.expect("list deploy/systemd").file_name();
         let name = name.to_str().expect("a name in UTF-8");
         let target = match name.rsplit_once('.') {
-            Some((_, "service" | "timer")) => units.join(name),
+            Some((_, "service" | "socket" | "timer")) => units.join(name),
             Some((stem, kind @ ("sysusers" | "tmpfiles"))) => {
                 directory.join(format!("usr/lib/{kind}.d/{stem}.conf"))
             }

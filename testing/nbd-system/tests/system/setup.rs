@@ -20,6 +20,7 @@ mod releases;
 mod restart;
 mod rotation;
 mod scenario;
+mod socket;
 pub(crate) mod support;
 mod surroundings;
 pub(crate) mod traffic;

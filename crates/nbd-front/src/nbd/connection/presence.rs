@@ -37,6 +37,7 @@ use std::io;
 use std::time::Instant;
 
 use bytes::Buf as _;
+use nbd_net::socket_end;
 use nbd_net::{has_just_paused, pauses};
 use nbd_proto::constants::{EXTENDED_REPLY_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC};
 use nbd_proto::{Decoded, ReplyStyle};
@@ -45,7 +46,6 @@ use tokio::io::{Interest, Ready};
 use super::{Connection, ConnectionError, Stage};
 use crate::limits::{ABSENCE_MIN, INPUT_READ_BYTES, RESET_MAX};
 use crate::shard_client::Signal;
-use crate::socket_end;
 
 /// Probe bytes reserved for the check before requests go to a leader.
 const RESERVED_PROBE_BYTES: usize = 2;

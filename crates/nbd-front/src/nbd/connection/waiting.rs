@@ -4,6 +4,7 @@
 //! stops a running machine. So each attempt needs recent proof that the client is still there.
 
 use nbd_model::{Outcome, encode_take_over};
+use nbd_net::socket_end;
 use tokio::io::Interest;
 use tokio::time::Instant;
 
@@ -11,7 +12,6 @@ use super::{Connection, ConnectionError, WriterReports};
 use crate::limits::ABSENCE_MIN;
 use crate::route::GroupStopped;
 use crate::shard_client::SessionError;
-use crate::socket_end;
 
 impl Connection {
     /// Returns when the session is the holder. Other requests wait, since they need a leader too.

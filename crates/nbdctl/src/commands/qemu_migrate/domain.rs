@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use nbd_attach::WriterId;
+use nbd_client::Address;
 use nbd_model::writer::WriterMode;
 use nbd_proto::ExportName;
 use nbd_service::HostPort;
@@ -13,7 +14,7 @@ use roxmltree::{Document, Node};
 pub(super) struct Disk {
     pub(super) volume: String,
     pub(super) writer_id: WriterId,
-    pub(super) server: HostPort,
+    pub(super) server: Address,
     pub(super) uses_tls: bool,
     /// Where the export name is in the XML, without its quotes.
     pub(super) export: Range<usize>,
@@ -60,18 +61,22 @@ fn parse(source: Node<'_, '_>) -> Result<Option<Disk>, &'static str> {
     Ok(Some(Disk {
         volume: volume.to_owned(),
         writer_id,
-        server: server(source).ok_or("needs a <host> with a valid name and TCP port")?,
+        server: server(source)
+            .ok_or("needs a <host> with a valid name and TCP port, or a socket")?,
         uses_tls: source.attribute("tls") == Some("yes"),
         export: name.range_value(),
     }))
 }
 
-fn server(source: Node<'_, '_>) -> Option<HostPort> {
+fn server(source: Node<'_, '_>) -> Option<Address> {
     let host = children(source, "host").next()?;
+    if host.attribute("transport") == Some("unix") {
+        return Some(Address::Unix(host.attribute("socket")?.into()));
+    }
     let (name, port) = (host.attribute("name")?, host.attribute("port").unwrap_or("10809"));
     let address =
         if name.contains(':') { format!("[{name}]:{port}") } else { format!("{name}:{port}") };
-    address.parse().ok()
+    address.parse().ok().map(|it: HostPort| Address::Tcp(it.to_string()))
 }
 
 fn children<'a, 'xml>(

@@ -40,13 +40,15 @@ macro_rules! deployed {
 }
 
 /// All units, in an order in which they can stop: each comes before those that it uses.
-pub(super) const UNITS: [(&str, &str); 11] = [
+pub(super) const UNITS: [(&str, &str); 13] = [
     deployed!("nbd-backup.timer"),
     deployed!("nbd-backup.service"),
     deployed!("nbd-mirror@.service"),
     deployed!("nbd-volume@.service"),
     deployed!("nbd-docker.service"),
     deployed!("nbd-attach.service"),
+    deployed!("nbd-socket.socket"),
+    deployed!("nbd-socket.service"),
     deployed!("nbd-balance.service"),
     deployed!("nbd-lb-takeover.service"),
     deployed!("nbd-lb.service"),
@@ -138,7 +140,7 @@ impl Installation {
         systemd::systemctl(&["daemon-reload"], &[])
     }
 
-    /// Deletes the user and its group, if this installation has created them.
+    /// Deletes the user and the groups, if this installation has created them.
     pub(super) fn remove_user(&self, layout: &Layout) -> Result<()> {
         if !self.has_user {
             return Ok(());
@@ -152,7 +154,9 @@ impl Installation {
             print_err(&format!("warning: the user {} stays: {error:#}", systemd::USER));
         }
         // On most systems, `userdel` has deleted the group too.
-        let _ = systemd::run("groupdel", &[systemd::USER]);
+        for group in [systemd::USER, nbd_socket::GROUP] {
+            let _ = systemd::run("groupdel", &[group]);
+        }
         Ok(())
     }
 

@@ -200,6 +200,9 @@ impl Joining {
                 systemd::systemctl(&["try-restart"], &units)?;
             }
             systemd::enable(&units)?;
+            if is_new {
+                systemd::enable_socket();
+            }
         }
         if is_new {
             progress.save(layout, Stage::Finished)?;

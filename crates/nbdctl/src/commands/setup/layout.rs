@@ -68,6 +68,10 @@ impl Layout {
         self.config.join("nbdctl.toml")
     }
 
+    pub(super) fn socket(&self) -> PathBuf {
+        crate::local_socket::path_for(&self.nbdctl_file())
+    }
+
     pub(super) fn token_file(&self) -> PathBuf {
         self.config.join("nbdctl.token")
     }

@@ -22,8 +22,8 @@ use crate::commands::mount::boot;
 use crate::commands::up::print_out;
 use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
-use crate::human;
 use crate::output::terminal::confirm;
+use crate::{human, local_socket};
 
 pub(crate) const HELP: &str = "\
 The command stops and disables the services, and deletes the keys and settings of `init` or `join`.
@@ -135,6 +135,10 @@ fn check_unused(layout: &Layout, machine: Option<&Machine>) -> Result<(), Failur
         let volume = human::name(&used.volume);
         return Err(Failure::new(CONFLICT, format!("this machine still uses volume {volume}"))
             .hint("end that with `nbdctl umount` or `nbdctl detach`"));
+    }
+    if local_socket::has_clients(&layout.socket()) {
+        let message = format!("a program still uses {}", layout.socket().display());
+        return Err(Failure::new(CONFLICT, message).hint("stop the virtual machines of this host"));
     }
     let own = machine.into_iter().flat_map(Machine::all_nodes);
     let own = Vec::from_iter(own.map(|node| format!("{}.service", systemd::node_unit(&node))));

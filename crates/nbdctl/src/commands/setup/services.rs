@@ -1,5 +1,6 @@
 //! Starts the services of a machine, and prints the summary once they serve.
 
+use std::os::unix::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use super::machine::{Machine, MachineFlags};
 use super::node::Node;
 use super::progress::{Progress, Stage};
 use super::{address, change, disks, settings, summary, systemd};
+use crate::commands::program::Service;
 use crate::commands::up::machine::MachineService;
 use crate::commands::up::{self, is_ready, print_err, print_out};
 use crate::failure::{Failure, UNAVAILABLE};
@@ -111,6 +113,9 @@ pub(super) fn start(
     let ending = Ending { layout: layout.clone(), progress, new_dirs: new_dirs.to_vec(), added };
     block_on(async {
         if layout.uses_systemd() {
+            if ending.progress.stage < Stage::Finished {
+                systemd::enable_socket();
+            }
             return ending.run(start_units(&machine, &services, majority).await?).await;
         }
         machine.check_ports(None)?;
@@ -119,7 +124,8 @@ pub(super) fn start(
             print_out("Press Ctrl-C to stop this machine. The same command starts it again.\n");
             Ok(())
         };
-        up::machine::run(&services, further, welcome).await
+        let all = Vec::from_iter(services.iter().cloned().chain(forwarder(layout)?));
+        up::machine::run(&all, further, welcome).await
     })
 }
 
@@ -145,7 +151,17 @@ fn service(
     http: String,
 ) -> anyhow::Result<MachineService> {
     let variables = settings::variables(layout, files)?;
-    Ok(MachineService { name: program.to_owned(), program, variables, http })
+    Ok(MachineService { name: program.to_owned(), program, variables, http: Some(http) })
+}
+
+/// `None` if the path of the socket is too long for one.
+fn forwarder(layout: &Layout) -> anyhow::Result<Option<MachineService>> {
+    let (socket, program) = (layout.socket(), Service::Socket.name());
+    let own = [("NBD_SOCKET_PATH", &socket), ("NBD_SOCKET_TLS", &layout.tls().join(nbd_ca::ROOT))];
+    let own = own.map(|(name, path)| (name.to_owned(), path.display().to_string()));
+    let variables = [own.to_vec(), settings::variables(layout, &["socket"])?].concat();
+    let service = MachineService { name: program.to_owned(), program, variables, http: None };
+    Ok(SocketAddr::from_pathname(&socket).is_ok().then_some(service))
 }
 
 fn node_service(layout: &Layout, node: &Node) -> anyhow::Result<MachineService> {
@@ -186,8 +202,8 @@ async fn serving(services: &[MachineService], majority: Majority) -> bool {
     loop {
         let is_late = began.elapsed() >= CATCH_UP_GRACE;
         let mut has_nodes = are_ready(nodes).await;
-        for node in nodes.iter().filter(|_| is_late) {
-            has_nodes |= Connector::default().connect(&node.http).await.is_ok();
+        for http in nodes.iter().filter(|_| is_late).flat_map(|node| &node.http) {
+            has_nodes |= Connector::default().connect(http).await.is_ok();
         }
         if has_nodes && are_ready(front).await {
             return true;
@@ -200,8 +216,8 @@ async fn serving(services: &[MachineService], majority: Majority) -> bool {
 }
 
 async fn are_ready(services: &[MachineService]) -> bool {
-    for service in services {
-        if !is_ready(&service.http).await {
+    for http in services.iter().flat_map(|service| &service.http) {
+        if !is_ready(http).await {
             return false;
         }
     }

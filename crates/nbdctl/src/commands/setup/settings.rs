@@ -136,6 +136,7 @@ pub(super) fn remove(layout: &Layout, machine: Option<&Machine>) -> Result<()> {
         systemd::remove_drop_ins(machine.is_some())?;
     } else if machine.is_some() {
         files::remove_if_empty(&layout.state.join("state"));
+        files::remove(&layout.socket())?;
     }
     files::remove(&layout.token_file())?;
     files::remove(&layout.nbdctl_file())

@@ -12,6 +12,7 @@ use super::files::{self, Account};
 use super::layout::Layout;
 use super::machine::Machine;
 use super::node::Node;
+use crate::commands::up::print_err;
 use crate::failure::Failure;
 
 pub(super) const USER: &str = "cinderblock";
@@ -22,7 +23,7 @@ const CONTROL: &str = "nbd-control";
 const UNITS: &str = "/etc/systemd/system";
 
 /// Where `systemctl enable` links the units.
-const WANTS: [&str; 2] = ["multi-user.target.wants", "timers.target.wants"];
+const WANTS: [&str; 3] = ["multi-user.target.wants", "sockets.target.wants", "timers.target.wants"];
 
 /// The name sorts before `override.conf`, so `systemctl edit` has the last word.
 const DROP_IN: &str = "10-setup.conf";
@@ -153,6 +154,13 @@ pub(super) fn remove_drop_in(unit: &str) -> Result<()> {
 pub(crate) fn enable(units: &[String]) -> Result<()> {
     systemctl(&["daemon-reload"], &[])?;
     systemctl(&["enable", "--now"], units)
+}
+
+/// The host works without its local socket, so a failure is only a warning.
+pub(super) fn enable_socket() {
+    if let Err(error) = run("systemctl", &["enable", "--now", "nbd-socket.socket"]) {
+        print_err(&format!("warning: virtual machines get no local socket here: {error:#}"));
+    }
 }
 
 pub(crate) fn systemctl(words: &[&str], units: &[String]) -> Result<()> {

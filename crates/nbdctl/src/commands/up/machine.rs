@@ -16,19 +16,19 @@ use crate::failure::{FAILED, Failure};
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(50);
 
 /// A service that takes its settings from variables.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct MachineService {
     /// The prefix of its lines in the log.
     pub(crate) name: String,
     pub(crate) program: &'static str,
     /// The last value of a name counts.
     pub(crate) variables: Vec<(String, String)>,
-    /// The address that serves `/readyz`.
-    pub(crate) http: String,
+    /// The address that serves `/readyz`, if the service has one.
+    pub(crate) http: Option<String>,
 }
 
-/// Runs the load balancer, the control API and the nodes, until a signal arrives or `welcome`
-/// fails. Nodes that come `further` start too. Must be polled on the main thread.
+/// Runs the load balancer, the control API and then the others, until a signal arrives or
+/// `welcome` fails. Nodes that come `further` start too. Must be polled on the main thread.
 pub(crate) async fn run(
     services: &[MachineService],
     mut further: mpsc::Receiver<MachineService>,

@@ -54,7 +54,7 @@ struct ProcessConfig {
     flags: Vec<String>,
     launch: Launch,
     /// The address that serves `/readyz`, as host:port.
-    http: String,
+    http: Option<String>,
     log_format: LogFormat,
     /// The time that the service has to finish in-flight requests.
     shutdown_deadline: Duration,
@@ -88,7 +88,7 @@ pub(super) fn start(plan: &Plan, restart: bool) -> Result<Supervisor, Failure> {
             service,
             flags,
             launch: Launch::Running,
-            http: http.to_string(),
+            http: Some(http.to_string()),
             log_format: plan.log_format,
             shutdown_deadline: plan.tuning.shutdown_deadline.get(),
             restart,
@@ -158,7 +158,9 @@ async fn run_once(setup: &ProcessConfig, handle: &mut ServiceHandle) -> Result<(
     let stderr = child.stderr.take().expect("stderr is piped");
     let forwarder = tokio::spawn(forward_stderr(stderr, setup.name.clone(), setup.log_format));
     let ready = async {
-        while !is_ready(&setup.http).await {
+        while let Some(http) = &setup.http
+            && !is_ready(http).await
+        {
             sleep(READY_POLL).await;
         }
         handle.report(ServiceEvent::Ready).await;

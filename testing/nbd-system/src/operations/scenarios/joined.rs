@@ -75,6 +75,8 @@ pub(super) fn outlive_first_machine(site: &mut Site) {
     site.machine("client-1").wait_for(&learn);
 
     add_job(site.first());
+    let hosts = ["client-1", "nbd-1-4"];
+    hosts.into_iter().for_each(|host| start_guest(site, host));
     let lost_root = open_tls(site.first(), "root");
     site.machine_mut(THREE[0]).power_off();
     site.clients.abandon_at(|name| name == THREE[0]);
@@ -83,6 +85,7 @@ pub(super) fn outlive_first_machine(site: &mut Site) {
     remove_lost_machine(site, &lost_root);
     let revoked = invite_and_revoke(site);
     renew(site);
+    hosts.into_iter().for_each(|host| stop_guest(site.machine(host)));
     reboot(site);
     upgrade(site);
     back_up_and_restore(site.machine("nbd-1-4"));
@@ -90,6 +93,27 @@ pub(super) fn outlive_first_machine(site: &mut Site) {
     site.machine("client-1").run(&export);
     assert_eq!([&lost_root, &revoked].map(|tls| admissions(site, tls)), [0, 0]);
     site.final_address = "10.0.0.4";
+}
+
+/// Starts a writer at the local socket, with the rights of libvirt's qemu. It cannot reconnect.
+fn start_guest(site: &Site, host: &str) {
+    site.first().run(&format!("nbdctl volume create vm-{host} --size 1MiB"));
+    site.machine(host).run(&format!(
+        r#"probe="nbdinfo --size nbd+unix:///vm-{host}@ro?socket=/run/cinderblock/nbd.sock"
+        $probe
+        if setpriv --reuid=65534 --regid=cinderblock --clear-groups $probe; then exit 1; fi
+        disk=$(nbdctl qemu-disk vm-{host} | grep -o 'driver=nbd.*type=unix.*resume')
+        systemd-run --unit=guest --uid=nobody --gid=cinderblock-nbd sh -c \
+            "while sleep 0.2; do echo write 0 4k; done | qemu-io --image-opts $disk""#
+    ));
+    site.machine(host).wait_for("journalctl --unit=guest | grep wrote");
+}
+
+fn stop_guest(host: &Machine) {
+    let count = "$(journalctl --unit=guest | grep -c wrote)";
+    let before = host.run(&format!("echo {count}"));
+    host.wait_for(&format!("test {count} -gt {}", before.trim()));
+    assert_eq!(host.run("systemctl stop guest; journalctl --unit=guest | sed -n /failed/p"), "");
 }
 
 /// A node waits for its disk, and returns with it. Only an invitation makes it accept an empty one.

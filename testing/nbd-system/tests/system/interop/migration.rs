@@ -148,6 +148,46 @@ mod long {
     }
 
     #[test]
+    fn a_guest_at_the_local_socket_outlasts_each_load_balancer_and_migrates() {
+        let Some([a, b]) = Host::pair().unwrap() else { return skip(file!(), NEEDS) };
+        let (cluster, _) = cluster_with_volumes();
+        guest::install(cluster.front().connect("vm").unwrap()).unwrap();
+        let mut balancers = [(); 2].map(|()| cluster.balancer());
+        let servers = balancers.each_ref().map(|it| format!("127.0.0.1:{}", it.nbd_address().1));
+        let [config, socket] = ["nbdctl.toml", "nbd.sock"].map(|it| cluster.directory().join(it));
+        fs::write(&config, format!("nbd = {servers:?}\n")).unwrap();
+        let mut service = nbdctl();
+        service.arg("service").arg(format!("--parent={}", std::process::id()));
+        service.args(["nbd-socket", "--nbd", &servers.join(","), "--socket"]);
+        let mut forwarder = service.arg(&socket).spawn().unwrap();
+        wait_until("the socket", || socket.exists());
+        let command = || {
+            let mut command = nbdctl();
+            command.arg("--config").arg(&config);
+            command
+        };
+        let xml = exits(command().args(["qemu-disk", "vm", "--libvirt", "--migratable"]), 0).0;
+        let xml = String::from_utf8(xml).unwrap();
+        assert!(xml.contains("transport='unix'"), "{xml}");
+        a.boot(&xml).unwrap();
+        for (balancer, (source, target)) in balancers.iter_mut().zip([(&a, &b), (&b, &a)]) {
+            assert_runs(&cluster, source);
+            balancer.pause();
+            assert_runs(&cluster, source);
+            balancer.resume();
+            source.prepare(&mut command()).unwrap();
+            source.migrate_and_cancel(target).unwrap();
+            source.prepare(&mut command()).unwrap();
+            let migration = source.migrate_with(target, Phase::Copied, || balancer.kill_9());
+            migration.unwrap().finish().unwrap();
+            assert_runs(&cluster, target);
+            balancer.start();
+        }
+        forwarder.kill().unwrap();
+        forwarder.wait().unwrap();
+    }
+
+    #[test]
     fn no_write_of_a_continued_old_qemu_arrives() {
         with_guest(1, |cluster, a, b| {
             a.prepare(&mut nbdctl()).unwrap();

@@ -9,11 +9,12 @@ use nbd_testkit::{binary, checkout, require_tools, tools, without_settings};
 const GENERATED: &str = "<!-- The rest of this page is generated from --help. -->\n";
 
 /// Each service, with the words after `nbdctl` that start it.
-const SERVICES: [(&str, &str); 8] = [
+const SERVICES: [(&str, &str); 9] = [
     ("nbd-replica", "service nbd-replica"),
     ("nbd-lb", "service nbd-lb"),
     ("nbd-control", "service nbd-control"),
     ("nbd-attach", "service nbd-attach"),
+    ("nbd-socket", "service nbd-socket"),
     ("nbd-csi", "service nbd-csi"),
     ("nbd-docker", "service nbd-docker"),
     ("nbd-kube", "service nbd-kube"),

@@ -266,8 +266,17 @@ impl Machine {
         self.output().split_whitespace().find(|word| word.starts_with("cb1-")).unwrap().to_owned()
     }
 
-    /// The processes of the services.
+    /// The processes of the services that belong to the cluster: all but the forwarder.
     pub(crate) fn pids(&self) -> Vec<u32> {
+        let mut pids = self.children();
+        pids.retain(|pid| {
+            let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            !words.ends_with("\0nbd-socket\0")
+        });
+        pids
+    }
+
+    fn children(&self) -> Vec<u32> {
         let Some((child, _)) = &self.process else { return Vec::new() };
         let parent = format!("\nPPid:\t{}\n", child.id());
         let entries = fs::read_dir("/proc").unwrap().flatten();
@@ -295,7 +304,7 @@ impl Machine {
 
     /// Cuts the power.
     pub(crate) fn kill(&mut self) {
-        let services = self.pids();
+        let services = self.children();
         let Some((mut child, _guard)) = self.process.take() else { return };
         let group = rustix::process::Pid::from_child(&child);
         // The command may have exited by itself.

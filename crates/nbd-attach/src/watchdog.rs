@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use crate::driver::Activity;
 use crate::limits::STALL_TIMEOUT_MAX;
 
+/// Judges samples of the requests of a device, or of a client of the local socket.
 #[derive(Debug)]
-pub(super) struct Watchdog {
+pub struct Watchdog {
     first_timeout: Duration,
     /// Doubles with each stall, until a request completes.
     timeout: Duration,
@@ -16,7 +17,7 @@ pub(super) struct Watchdog {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub enum Verdict {
     /// The device is idle, or has completed a request since the last sample.
     Working,
     Waiting,
@@ -25,20 +26,20 @@ pub(super) enum Verdict {
 }
 
 impl Watchdog {
-    pub(super) const fn new(timeout: Duration) -> Self {
+    pub const fn new(timeout: Duration) -> Self {
         Self { first_timeout: timeout, timeout, completed: 0, waiting_since: None }
     }
 
-    pub(super) const fn timeout(&self) -> Duration {
+    pub const fn timeout(&self) -> Duration {
         self.timeout
     }
 
     /// Gives a new connection its full time.
-    pub(super) const fn restart(&mut self) {
+    pub const fn restart(&mut self) {
         self.waiting_since = None;
     }
 
-    pub(super) fn observe(&mut self, now: Instant, activity: Activity) -> Verdict {
+    pub fn observe(&mut self, now: Instant, activity: Activity) -> Verdict {
         if activity.completed != self.completed {
             *self = Self { completed: activity.completed, ..Self::new(self.first_timeout) };
             return Verdict::Working;
