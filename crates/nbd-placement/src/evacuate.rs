@@ -157,6 +157,8 @@ impl View<'_> {
             let homes = shard.homes.iter().filter(|home| self.nodes[**home].is_leaving);
             leaving.extend(homes.map(|home| (index, *home)));
         }
+        // Repairs come first.
+        leaving.sort_by_key(|(_, from)| self.nodes[*from].silent_for.is_none());
         // One move can free the zone that another needs, or let its shard make room for another.
         // So each gets a second try.
         leaving.retain(|&(shard, from)| self.try_removal(shard, from).is_err());

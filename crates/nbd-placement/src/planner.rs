@@ -13,7 +13,7 @@ use crate::obstacle::Obstacle;
 use crate::plan::{Action, CancelReason, Plan};
 use crate::report::{NodeReport, ShardReport};
 use crate::room::Reservations;
-use crate::view::View;
+use crate::view::{Node, View};
 
 /// Each new leader of shard 0 makes a new planner, so that all waits begin again.
 #[derive(Debug)]
@@ -245,22 +245,23 @@ impl Planner {
         map: &ClusterMap,
         leaving: &[usize],
     ) -> Option<Obstacle> {
-        let blocked_without = |leaving: &[usize]| {
+        let blocked_without = |removed: &[usize]| {
             let mut view = View::new(self, now, map);
-            for (index, node) in view.nodes.iter_mut().enumerate() {
-                node.is_leaving |= node.silent_for.is_some() || leaving.contains(&index);
-            }
-            view.try_removals()
+            let is_repaired = |(index, node): (usize, &mut Node<'_>)| {
+                let is_repaired = node.silent_for.is_some() && !leaving.contains(&index);
+                node.is_leaving |= is_repaired || removed.contains(&index);
+                is_repaired
+            };
+            let repaired = Vec::from_iter(view.nodes.iter_mut().enumerate().map(is_repaired));
+            Vec::from_iter(view.try_removals().into_iter().filter(|(from, _)| repaired[*from]))
         };
         let (before, after) = (blocked_without(&[]), blocked_without(leaving));
         if after.len() <= before.len() {
             return None;
         }
         let is_known = |from, shard| before.iter().any(|it| it.0 == from && it.1.shard() == shard);
-        let (from, mut obstacle) = after.into_iter().find(|it| !is_known(it.0, it.1.shard()))?;
-        if let Obstacle::Blocked { reason, .. } = &mut obstacle
-            && !leaving.contains(&from)
-        {
+        let (_, mut obstacle) = after.into_iter().find(|it| !is_known(it.0, it.1.shard()))?;
+        if let Obstacle::Blocked { reason, .. } = &mut obstacle {
             *reason = MoveReason::Repair;
         }
         Some(obstacle)

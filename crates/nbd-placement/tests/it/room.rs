@@ -111,7 +111,7 @@ fn a_removal_is_refused_if_a_repair_needs_the_node() {
 fn the_leader_of_shard_0_makes_room_only_if_no_other_replica_can() {
     let mut world = disks(&[0, 1, 2, 2, 2], &[]);
     world.nodes[0..2].iter_mut().for_each(|node| node.capacity = 4000 * GIB);
-    for (node, size) in [(3, 350), (4, 400), (2, 600)] {
+    for (node, size) in [(3, 350), (4, 400), (2, 700)] {
         world.add_shard(&[node, 0, 1], size * GIB).preferred = vec![name(node)];
     }
     world.stop(2);
