@@ -129,7 +129,11 @@ impl<'a> Client<'a> {
 
     /// Whether the client has sent `NBD_CMD_DISC`, and has got all its replies.
     pub(crate) fn is_done(&self) -> bool {
-        matches!(self.next, Next::Disconnect) && self.reserved == 0
+        matches!(self.next, Next::Disconnect) && self.is_idle()
+    }
+
+    pub(crate) const fn is_idle(&self) -> bool {
+        self.reserved == 0
     }
 
     /// Adds a request whose reply the client does not get.

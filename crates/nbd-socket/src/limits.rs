@@ -31,9 +31,13 @@ pub const RETURN_AFTER: Duration = Duration::from_secs(60);
 /// How often it is asked in that time.
 pub(crate) const RETURN_CHECKS: u32 = 6;
 
+/// The longest time for which an idle client stays away after its connections have kept ending. Its
+/// volume is safe for the cluster's writer timeout of 30 s.
+pub(crate) const IDLE_PAUSE_MAX: Duration = Duration::from_secs(10);
+
 /// The pause after a failed `accept`, which mostly means that no file descriptor is free.
 pub(crate) const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a private forwarder waits for a client after its parent has ended. The parent may have
-/// left qemu to start in the background.
+/// How long a private forwarder waits for a client after its parent has ended. qemu may run as a
+/// daemon, and be about to reconnect.
 pub(crate) const ORPHAN_WAIT: Duration = Duration::from_secs(10);

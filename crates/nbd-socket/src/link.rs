@@ -32,7 +32,7 @@ pub(crate) struct Link {
     /// Complete replies to mutations that overlap an earlier, unanswered one. After a failure, that
     /// one is repeated, and would replace the newer data unless the later one is repeated too.
     held: BTreeMap<u64, Reply>,
-    /// The number of complete replies.
+    /// The number of replies that were passed on.
     pub(crate) completed: u64,
 }
 
@@ -184,12 +184,12 @@ impl Link {
             self.partial.insert(number, reply);
             return Ok(());
         }
-        self.completed += 1;
         self.held.insert(number, reply);
         // Only this reply and later ones can have become free.
         let mut from = number;
         while let Some(&number) = self.held.range(from..).next().map(|(number, _)| number) {
             if !follows_unanswered_mutation(&client.unanswered, number) {
+                self.completed += 1;
                 client.answer(number, self.held.remove(&number).unwrap_or_default().parts);
             }
             from = number + 1;

@@ -1,7 +1,7 @@
 //! The entry point of the service `nbd-socket`.
 
 use std::collections::BTreeSet;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, RawFd};
 use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -68,7 +68,21 @@ pub struct Args {
 /// # Errors
 /// No server is known, or the socket cannot be opened.
 pub fn run(args: Args) -> Result<(), Failure> {
+    if args.private_for.is_some() {
+        close_inherited_files();
+    }
     nbd_service::program::run(args.log_format, |_| serve(args))
+}
+
+/// A lock or a pipe of the script that starts qemu must end with qemu. Must run before this process
+/// opens a file.
+fn close_inherited_files() {
+    let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<RawFd>().ok());
+    for number in Vec::from_iter(numbers.filter(|number| *number > 2)) {
+        // The list has its own directory, which is closed already.
+        let _ = nix::unistd::close(number);
+    }
 }
 
 async fn serve(args: Args) -> Result<(), Failure> {

@@ -7,6 +7,7 @@ use nbd_attach::limits::{
 };
 use nbd_attach::{Activity, Verdict, Watchdog};
 use nbd_client::Features;
+use nbd_net::Backoff;
 use nbd_proto::{Command, ExportName};
 use tokio::net::UnixStream;
 use tokio::task::coop::consume_budget;
@@ -16,7 +17,7 @@ use tracing::{info, warn};
 use crate::client::{Client, ClientGone};
 use crate::forwarder::Forwarder;
 use crate::handshake::Accepted;
-use crate::limits::RETURN_CHECKS;
+use crate::limits::{IDLE_PAUSE_MAX, RETURN_CHECKS};
 use crate::link::ServerLost;
 use crate::resume::Resume;
 use crate::servers::{Attachment, Offer, Refusal, is_on_this_machine};
@@ -64,6 +65,7 @@ pub(crate) async fn run(
     let (client, resume) = (Client::new(socket, &negotiated, input), resume.as_ref());
     let watchdog = Watchdog::new(forwarder.stall_timeout);
     let mut session = Session { forwarder, client, features, resume, watchdog, completed: 0 };
+    let mut idle_pauses = Backoff::new(RETRY_DELAY, IDLE_PAUSE_MAX);
     loop {
         let began = Instant::now();
         let departure = session.forward(&mut attachment).await?;
@@ -84,6 +86,17 @@ pub(crate) async fn run(
         drop(link);
         // A server that closes each new connection must not cause a busy loop.
         session.during(sleep_until(began + RETRY_DELAY)).await?;
+        // Two hosts with one writer ID end each other's sessions. An idle one must give way.
+        if began.elapsed() >= LONG_OUTAGE {
+            idle_pauses.reset();
+        }
+        let pause = idle_pauses.next_delay();
+        if pause == IDLE_PAUSE_MAX && session.client.is_idle() {
+            warn!("each connection ends at once: check that no other host uses this writer ID");
+        }
+        while session.client.is_idle() && began.elapsed() < pause {
+            session.during(sleep(RETRY_DELAY)).await?;
+        }
         attachment = session.reconnect(resume, server, offer).await?;
     }
 }

@@ -1,9 +1,10 @@
 //! The local NBD socket of this host, and a private one for a single virtual machine.
 
+use std::fs::DirBuilder;
 use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -28,7 +29,16 @@ pub(crate) fn path_for(config: &Path) -> PathBuf {
     if config == Path::new(MACHINE_FILE) {
         return nbd_socket::SYSTEM_PATH.into();
     }
-    std::path::absolute(config).unwrap_or_else(|_| config.to_owned()).with_file_name(FILE_NAME)
+    let directory =
+        std::path::absolute(config).and_then(|it| it.with_file_name(".").canonicalize());
+    let config = directory
+        .map_or_else(|_| config.to_owned(), |it| it.join(config.file_name().unwrap_or_default()));
+    // Another file in the same directory may describe another cluster.
+    if config.ends_with("nbdctl.toml") {
+        config.with_file_name(FILE_NAME)
+    } else {
+        config.with_extension("sock")
+    }
 }
 
 /// Whether a forwarder greets this user at `path`.
@@ -53,14 +63,8 @@ pub(crate) fn has_clients(path: &Path) -> bool {
 /// Starts a forwarder to the servers of `target`, for the program that this process becomes.
 /// Returns its socket, which only this user can reach.
 pub(crate) fn start_private(target: &Target, nat: Option<IpAddr>) -> anyhow::Result<PathBuf> {
-    let parent = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
-    let parent = parent.unwrap_or_else(env::temp_dir);
-    let directory = parent.join(format!("cinderblock-{:016x}", rand::random::<u64>()));
-    let path = directory.join(FILE_NAME);
-    let listener = rustix::fs::mkdir(&directory, rustix::fs::Mode::RWXU)
-        .map_err(io::Error::from)
-        .and_then(|()| UnixListener::bind(&path))
-        .with_context(|| format!("cannot listen at {}", path.display()))?;
+    let in_runtime = env::var_os("XDG_RUNTIME_DIR").and_then(|it| listen_below(it.as_ref()).ok());
+    let (listener, path) = in_runtime.map_or_else(|| listen_below(&env::temp_dir()), Ok)?;
     let mut forwarder = Command::new("/proc/self/exe");
     forwarder.arg0("nbdctl").args(["service", Service::Socket.name(), "--socket=-"]);
     forwarder.arg(format!("--private-for={}", std::process::id()));
@@ -79,4 +83,15 @@ pub(crate) fn start_private(target: &Target, nat: Option<IpAddr>) -> anyhow::Res
     forwarder.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).process_group(0);
     forwarder.spawn().context("cannot start the forwarder")?;
     Ok(path)
+}
+
+/// Listens in a new directory, which only this user can enter.
+fn listen_below(parent: &Path) -> anyhow::Result<(UnixListener, PathBuf)> {
+    let directory = parent.join(format!("cinderblock-{:016x}", rand::random::<u64>()));
+    let path = directory.join(FILE_NAME);
+    let bound = DirBuilder::new()
+        .mode(0o700)
+        .create(&directory)
+        .and_then(|()| UnixListener::bind(&path).inspect_err(|_| drop(fs::remove_dir(&directory))));
+    Ok((bound.with_context(|| format!("cannot listen at {}", path.display()))?, path))
 }

@@ -127,6 +127,16 @@ async fn the_writes_of_a_killed_client_never_replace_those_of_its_successor() {
 }
 
 #[tokio::test]
+async fn an_idle_client_lets_the_slow_requests_of_another_host_with_its_id_complete() {
+    let site = Site::start();
+    let ((socket, proxy), (elsewhere, _other)) = (site.socket().await, site.socket().await);
+    let _idle = elsewhere.attach(&format!("v@single:{ID}")).await;
+    let mut active = socket.attach(&format!("v@single:{ID},resume")).await;
+    proxy.delay.send_replace(Duration::from_millis(300));
+    active.write(1).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_repeated_write_does_not_replace_a_later_one_that_was_answered() {
     let site = Site::start();
     let (socket, proxy) = site.socket().await;

@@ -40,6 +40,8 @@ pub(crate) struct Proxy {
     pub(crate) address: String,
     pub(crate) requests: watch::Sender<Flow>,
     pub(crate) replies: watch::Sender<Flow>,
+    /// How long each piece of a request takes.
+    pub(crate) delay: watch::Sender<Duration>,
     /// A change breaks all connections.
     breaks: watch::Sender<()>,
 }
@@ -126,24 +128,26 @@ impl Proxy {
         let [requests, replies] = [(); 2].map(|()| watch::Sender::new(Flow::Open));
         let (address, breaks) =
             (listener.local_addr().unwrap().to_string(), watch::Sender::new(()));
-        let shared = (requests.clone(), replies.clone(), breaks.clone());
+        let delay = watch::Sender::new(Duration::ZERO);
+        let shared = (requests.clone(), replies.clone(), breaks.clone(), delay.clone());
         tokio::spawn(async move {
             while let Ok((mut near, _)) = listener.accept().await {
                 let Ok(mut far) = TcpStream::connect(&server).await else { continue };
                 let (requests, replies, mut broken) =
                     (shared.0.clone(), shared.1.clone(), shared.2.subscribe());
+                let delay = shared.3.clone();
                 [&near, &far].iter().for_each(|it| it.set_nodelay(true).unwrap());
                 tokio::spawn(async move {
                     let (near, far) = (near.split(), far.split());
                     tokio::select! {
-                        _ = pass(near.0, far.1, &requests) => {}
-                        _ = pass(far.0, near.1, &replies) => {}
+                        _ = pass(near.0, far.1, &requests, Some(&delay)) => {}
+                        _ = pass(far.0, near.1, &replies, None) => {}
                         _ = broken.changed() => {}
                     }
                 });
             }
         });
-        Self { address, requests, replies, breaks }
+        Self { address, requests, replies, delay, breaks }
     }
 
     pub(crate) fn break_connections(&self) {
@@ -155,10 +159,14 @@ async fn pass(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
     flow: &watch::Sender<Flow>,
+    delay: Option<&watch::Sender<Duration>>,
 ) -> std::io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {
         let count = from.read(&mut buffer).await?;
+        if let Some(delay) = delay.map(|it| *it.borrow()).filter(|it| !it.is_zero()) {
+            sleep(delay).await;
+        }
         let now = *flow.subscribe().wait_for(|flow| *flow != Flow::Held).await.unwrap();
         let (range, next) = match now {
             Flow::BreaksAfter(rest) if rest < count => (0..rest, Flow::Open),

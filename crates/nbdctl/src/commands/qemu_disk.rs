@@ -110,7 +110,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let reader = format!("{}@ro", args.volume).parse().unwrap_or_else(|_| args.volume.clone());
     let server = block_on(all.nearest(&reader, Duration::MAX))?;
     let mut out = CommandContext::new(api_flags)?.out;
-    let mut target = Target {
+    let target = Target {
         volume: volume_ref::volume_name(&args.volume).to_owned(),
         writer_id: WriterId::random(),
         read_only: false,
@@ -133,11 +133,17 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     // An error in the text must come first, because the new writer ID ends the old one.
     let text =
         if args.libvirt { disk(route).xml()? } else { shell::line(&disk(route).options()?) + "\n" };
+    let start_private = || {
+        let servers = servers.iter().map(ToString::to_string).collect();
+        let started = local_socket::start_private(
+            &Target { servers, ..target.clone() },
+            settings.nat_address,
+        );
+        started.inspect_err(|error| stderr::print_line(&format!("warning: {error:#}"))).ok()
+    };
+    let is_private = may_forward && !has_socket && args.command.first().is_some_and(is_qemu);
+    let private = is_private.then(start_private).flatten();
     register(&target, args.retry_for.get())?;
-    target.servers = servers.iter().map(ToString::to_string).collect();
-    let is_private = may_forward && !has_socket && !args.command.is_empty();
-    let private = is_private.then(|| local_socket::start_private(&target, settings.nat_address));
-    let private = private.transpose()?;
     let route = private.as_deref().map_or(route, Route::Socket);
     if let Route::Server(..) = route {
         if servers.len() > 1 {
@@ -153,6 +159,12 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let Some((program, words)) = args.command.split_first() else { return out.print(&text) };
     let error = Command::new(program).args(words).args(disk(route).options()?).exec();
     Err(Failure::new(FAILED, format!("cannot run {}: {error}", Path::new(program).display())))
+}
+
+/// Another program may start qemu later, elsewhere, or as a user who cannot reach the socket.
+fn is_qemu(program: &OsString) -> bool {
+    let name = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with("qemu-") || name == "kvm"
 }
 
 fn hint_without_socket(socket: &Path) -> String {
@@ -187,12 +199,14 @@ impl Route<'_> {
     /// What libvirt needs beside the disk.
     fn libvirt_setup(self) -> Option<String> {
         match self {
-            Self::Socket(path) => (path == Path::new(SYSTEM_PATH)).then(|| {
-                format!(
-                    "qemu's user must be in the group {GROUP}: run `usermod -aG {GROUP} \
-                     libvirt-qemu` once on each host"
-                )
-            }),
+            Self::Socket(path) if path == Path::new(SYSTEM_PATH) => Some(format!(
+                "qemu's user must be in the group {GROUP}: run `usermod -aG {GROUP} libvirt-qemu` \
+                 once on each host"
+            )),
+            Self::Socket(path) => Some(format!(
+                "only the owner of {} can open it: run qemu as that user, or add --nbd",
+                path.display()
+            )),
             Self::Server(_, tls) => tls.map(|tls| {
                 format!("set nbd_tls_x509_cert_dir in libvirt's qemu.conf to {}", tls.display())
             }),

@@ -27,6 +27,18 @@ fn qemu_disk_names_the_socket_unless_a_flag_names_a_server() {
     let (options, hint) = exits(&mut client.nbdctl(&["qemu-disk", "vm"]), 0);
     assert!(String::from_utf8(options).unwrap().contains("server.type=inet"));
     assert!(hint.contains("let this command start qemu"), "{hint}");
+    // A wrapper keeps its options. Nor does an unusable directory stop qemu, or a lock outlast it.
+    assert!(client.line("qemu-disk vm -- echo").contains("server.type=inet"));
+    let (qemu, lock) = (root.path().join("qemu-echo"), root.path().join("lock"));
+    std::os::unix::fs::symlink("/bin/echo", &qemu).unwrap();
+    let (start, mut locked) =
+        (client.nbdctl(&["qemu-disk", "vm", "--"]), without_settings("flock"));
+    locked.arg(&lock).arg(start.get_program()).args(start.get_args()).arg(qemu);
+    locked.env("XDG_RUNTIME_DIR", "/nonexistent").env("TMPDIR", root.path());
+    let options = String::from_utf8(exits(&mut locked, 0).0).unwrap();
+    let private = options.split_once("server.path=").unwrap().1.split(',').next().unwrap();
+    exits(without_settings("flock").arg(lock).args(["test", "-S", private]), 0);
+    wait_until("the end of the forwarder", || !std::path::Path::new(private).exists());
     a.stop();
     exits(nbdctl().args(["leave", "--force", "--delete-data", "--dir"]).arg(&a.dir), 0);
     assert_eq!(a.dir.read_dir().unwrap().count(), 0);
@@ -59,7 +71,11 @@ mod long {
 
     impl Qemu {
         fn start(mut qemu_disk: Command) -> Self {
-            qemu_disk.args(["--", "sh", "-c", QEMU_IO, "sh"]);
+            // Only a program with a name of qemu gets a private socket.
+            let directory = tempfile::tempdir().unwrap();
+            let shell = directory.path().join("qemu-shell");
+            std::os::unix::fs::symlink("/bin/sh", &shell).unwrap();
+            qemu_disk.arg("--").arg(shell).args(["-c", QEMU_IO, "sh"]);
             let mut process =
                 qemu_disk.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
             let output = BufReader::new(process.stdout.take().unwrap());
