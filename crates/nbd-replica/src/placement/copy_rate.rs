@@ -32,10 +32,13 @@ impl CopyRate {
         }
     }
 
-    /// The rate of `node`, while this many `neighbours` on its machine copy too.
-    pub(super) fn share(self, map: &ClusterMap, node: &NodeName, neighbours: u32) -> u64 {
+    /// The rate of `node`, while this many `neighbours` on its machine copy too. Without
+    /// that number, all of them may.
+    pub(super) fn share(self, map: &ClusterMap, node: &NodeName, neighbours: Option<u32>) -> u64 {
+        let disks = || map.machine_of(node).map_or(1, |machine| map.nodes_on(machine).count());
+        let copying = neighbours.map_or_else(|| disks() as u64, |count| u64::from(count) + 1);
         match self {
-            Self::Auto => map.copy_rate_of(node).div_ceil(u64::from(neighbours) + 1),
+            Self::Auto => map.copy_rate_of(node).div_ceil(copying),
             Self::Fixed(rate) => rate.bytes(),
         }
     }
@@ -81,7 +84,7 @@ mod tests {
         let mut mib = |seconds, node: &str, is_copying| {
             let node = node.parse().unwrap();
             let neighbours = copying.report(Duration::from_secs(seconds), &map, &node, is_copying);
-            CopyRate::Auto.share(&map, &node, neighbours) >> 20
+            CopyRate::Auto.share(&map, &node, Some(neighbours)) >> 20
         };
         assert_eq!(
             [mib(0, "b", true), mib(0, "a", true), mib(1, "disk2.a", true)],
@@ -89,5 +92,6 @@ mod tests {
         );
         assert_eq!([mib(2, "a", false), mib(2, "disk2.a", true)], [128, 256]);
         assert_eq!(mib(60, "a", true), 256, "a silent node gives its share back");
+        assert_eq!(CopyRate::Auto.share(&map, &"a".parse().unwrap(), None) >> 20, 128);
     }
 }

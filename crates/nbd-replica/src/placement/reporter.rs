@@ -75,11 +75,20 @@ impl Reporter {
     async fn keep_reporting(&self) {
         let (writes, me) = (BTreeMap::new(), &self.service.identity.node);
         let mut last = Accepted { at: Instant::now(), digest: 0, writes, copying_neighbours: 0 };
+        let mut copying_since = None;
         loop {
+            let known = || self.service.live.map().filter(|map| map.nodes.contains_key(me));
+            copying_since = self.is_copying().then(|| copying_since.unwrap_or_else(Instant::now));
+            // Disks that begin together learn of each other only with their second report.
+            let is_told = copying_since.is_some_and(|since| last.at >= since + COPYING_INTERVAL);
+            if let Some(map) = known() {
+                let neighbours = is_told.then_some(last.copying_neighbours);
+                self.throttle.set_rate(self.copy_rate.share(&map, me, neighbours));
+            }
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let Some(map) = self.service.live.map().filter(|map| map.nodes.contains_key(me)) else {
+            if known().is_none() {
                 continue;
-            };
+            }
             let digest = self.digest();
             // Only the reply tells a copying node that it must share the rate.
             let interval = if self.is_copying() { COPYING_INTERVAL } else { REPORT_INTERVAL };
@@ -89,7 +98,6 @@ impl Reporter {
                     Err(status) => debug!(reason = nbd_rpc::reason(&status), "cannot report"),
                 }
             }
-            self.throttle.set_rate(self.copy_rate.share(&map, me, last.copying_neighbours));
         }
     }
 

@@ -173,6 +173,7 @@ mod long {
         a.wait_for_three_copies();
         a.line("disk rm b --wait");
         a.line("node drain b --wait");
+        a.line("node uncordon b");
         assert_eq!(voters(&a), "a c disk2.b");
         a.line("volume create v --size=1MiB");
         let target = target(&b.dir.join("tls/root"), &b);
