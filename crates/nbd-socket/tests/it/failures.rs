@@ -159,15 +159,22 @@ async fn the_source_of_a_migration_survives_a_silent_server() {
     let site = Site::start();
     let direct = address_of(&site.balancer);
     check(Fault::DisconnectsOldConnection, async |volume| {
-        let proxy = Proxy::start(direct.clone()).await;
+        let (proxy, next) =
+            (Proxy::start(direct.clone()).await, Proxy::start(direct.clone()).await);
+        next.requests.send_replace(Flow::Held);
         let stall_timeout = Duration::from_secs(1);
         let socket =
-            Socket::start(&[&proxy.address, &direct], |it| it.stall_timeout = stall_timeout);
+            Socket::start(&[&proxy.address, &next.address], |it| it.stall_timeout = stall_timeout);
         site.run(&format!("volume create {volume} --size=1MiB"));
         let mut source = socket.attach(&format!("{volume}@single:{ID},migratable")).await;
         let _target = socket.attach(&format!("{volume}@single:{},incoming", "7".repeat(32))).await;
         proxy.replies.send_replace(Flow::Held);
-        source.write(1).await.is_some()
+        source.begin_write(0, &[1]).await.unwrap();
+        // An earlier resume would end the old session before it has read a disconnect.
+        let sessions = format!("session list {volume} --json");
+        wait_until("the end of the old session", || !site.run(&sessions).contains(ID)).await;
+        next.requests.send_replace(Flow::Open);
+        source.reply().await == Some(0)
     })
     .await;
 }
