@@ -24,6 +24,9 @@ pub struct MapFile {
 }
 
 impl MapFile {
+    /// The name of the file in a data directory.
+    pub const NAME: &str = FILE;
+
     /// The file on `disk`, which need not exist.
     #[must_use]
     pub const fn new(disk: Arc<dyn Disk>) -> Self {

@@ -12,6 +12,7 @@
 //! - `machine`, `address`: the flags of a machine, and their checks.
 //! - `node`, `data_dirs`: the node of each disk, and the disk of each `--data-dir`.
 //! - `disks`, `disk_command`: add a disk, and forget a removed one.
+//! - `hung_disk`: keeps a disk that hangs from stopping a command.
 //! - `layout`, `files`: where the files are, and how they are written.
 //! - `first_start`: forms the cluster, or registers the node in it.
 //! - `settings`, `env_file`: the settings of the services and of `nbdctl`.
@@ -27,6 +28,7 @@ mod disks;
 mod env_file;
 pub(super) mod files;
 mod first_start;
+mod hung_disk;
 pub(crate) mod init;
 mod installation;
 pub(crate) mod join;

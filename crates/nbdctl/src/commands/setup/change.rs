@@ -65,7 +65,7 @@ pub(super) fn apply(
     begin(layout, wanted, peers, progress)?;
     let Some(former) = &progress.former else { return Ok(false) };
     if layout.uses_systemd() {
-        systemd::systemctl(&["stop"], &systemd::units(wanted))?;
+        systemd::stop_machine(wanted)?;
     }
     let moves = moved_data::moves(former, wanted);
     if let Some(account) = layout.account()? {

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use nbd_model::cluster_map::DiskName;
 
+use super::hung_disk::{self, unless_hung};
 use super::layout;
 use super::machine::Machine;
-use super::node::identity_in;
+use super::node::{identity_in, newest_map};
 use super::progress::{Progress, Stage};
 use crate::commands::up::print_err;
-use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
 
 /// Makes the paths absolute. Fails if two of them overlap.
@@ -54,8 +54,7 @@ pub(super) fn check_distinct(dirs: &[PathBuf], machine: &str) -> Result<(), Fail
 
 /// Leaves out the disks that the cluster has removed, if another disk has data.
 pub(super) fn drop_removed(dirs: &mut Vec<PathBuf>) {
-    let maps = dirs.iter().filter_map(|dir| stored_map(dir));
-    let map = maps.max_by_key(|map| map.version).unwrap_or_default();
+    let map = newest_map(&*dirs).unwrap_or_default();
     let is_removed = |dir: &PathBuf| {
         identity_in(dir).map(|own| map.removed.iter().any(|it| it.1 == own.directory))
     };
@@ -79,7 +78,7 @@ pub(super) fn assign(
     dirs: &[PathBuf],
     machine: &mut Machine,
     progress: Option<&Progress>,
-) -> Vec<PathBuf> {
+) -> Result<Vec<PathBuf>, Failure> {
     let is_set_up = progress.is_some_and(|progress| progress.stage >= Stage::Configured);
     let (mut new, mut has_first) = (Vec::new(), false);
     for dir in dirs {
@@ -94,6 +93,8 @@ pub(super) fn assign(
         } else if let Some(why) = progress.and_then(|it| why_outdated(dir, machine, it)) {
             print_err(&format!("warning: ignoring {}, because {why}", dir.display()));
         } else {
+            // It may have the data of any disk.
+            hung_disk::check(dir)?;
             new.push(dir.clone());
         }
     }
@@ -104,9 +105,10 @@ pub(super) fn assign(
     if !has_first && !new.is_empty() && (is_new || is_move) {
         machine.set_disk(1, &new.remove(0));
     } else if !has_first && progress.is_none() && !machine.disks.is_empty() {
+        hung_disk::check(&machine.data_dir)?;
         machine.lacks_first_disk = identity_in(&machine.data_dir).is_none();
     }
-    new
+    Ok(new)
 }
 
 /// A script may repeat the flags of the first day, long after the disks have changed.
@@ -123,5 +125,7 @@ fn why_outdated(dir: &PathBuf, machine: &Machine, progress: &Progress) -> Option
 /// The path with its links resolved, as far as it exists.
 fn without_links(path: &Path) -> PathBuf {
     let resolved = |at: &Path| Some(fs::canonicalize(at).ok()?.join(path.strip_prefix(at).ok()?));
-    path.ancestors().find_map(resolved).unwrap_or_else(|| path.to_owned())
+    unless_hung(path)
+        .and_then(|it| it.ancestors().find_map(resolved))
+        .unwrap_or_else(|| path.to_owned())
 }

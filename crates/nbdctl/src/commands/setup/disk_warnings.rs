@@ -6,6 +6,7 @@ use std::path::Path;
 
 use rustix::fs::{major, minor};
 
+use super::hung_disk::unless_hung;
 use super::layout::Layout;
 use super::machine::Machine;
 use crate::commands::up::print_err;
@@ -14,7 +15,8 @@ use crate::commands::up::print_err;
 const OPTIONAL: [&str; 2] = ["nofail", "noauto"];
 
 pub(super) fn print(layout: &Layout, machine: &Machine) {
-    let dirs = Vec::from_iter(machine.nodes().into_iter().map(|node| node.data_dir));
+    let mut dirs = Vec::from_iter(machine.nodes().into_iter().map(|node| node.data_dir));
+    dirs.retain(|dir| unless_hung(dir).is_some());
     if dirs.len() < 2 {
         return;
     }

@@ -13,6 +13,7 @@ use nbd_ca::{AccessRecord, Authority};
 use nbd_model::FormatLevel;
 use nbd_model::cluster_map::{DISKS_MAX, NODES_MAX};
 
+use super::hung_disk::unless_hung;
 use super::layout::Layout;
 use super::machine::Machine;
 use super::node::Node;
@@ -108,7 +109,8 @@ fn choose(machine: &Machine, dir: &Path, is_free: impl Fn(&Node) -> bool) -> Res
 /// Two nodes on one file system would both count its space, and fail together.
 fn check_mounted(dir: &Path, others: &[Node]) -> Result<(), Failure> {
     let device = |path: &Path| path.ancestors().find_map(|it| Some(fs::metadata(it).ok()?.dev()));
-    let mut taken = [Path::new("/")].into_iter().chain(others.iter().map(|it| &*it.data_dir));
+    let others = others.iter().filter_map(|it| unless_hung(&it.data_dir));
+    let mut taken = [Path::new("/")].into_iter().chain(others);
     taken.find(|other| device(other) == device(dir)).map_or(Ok(()), |other| {
         let message = format!("{} is on the file system of {}", dir.display(), other.display());
         Err(Failure::new(CONFLICT, message).hint("mount the disk there, and repeat this command"))

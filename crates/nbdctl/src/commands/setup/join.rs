@@ -175,7 +175,7 @@ impl Joining {
         change::certify(layout, &progress)?;
         progress.former = None;
         if layout.uses_systemd() && known.is_some() {
-            systemd::systemctl(&["stop"], &systemd::units(&machine))?;
+            systemd::stop_machine(&machine)?;
         }
         let has_data = machine.stored_map().is_some();
         let mut moves = known.map(|known| moved_data::moves(known, &machine)).unwrap_or_default();

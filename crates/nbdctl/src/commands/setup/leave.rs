@@ -11,6 +11,7 @@ use nbd_log::io::{Disk as _, FileDisk};
 use nbd_model::cluster_map::{DISKS_MAX, DiskName};
 use nbd_store::identity::{HARMLESS_FILES, IDENTITY_NAMES, LOCK_FILE};
 
+use super::hung_disk::{self, unless_hung};
 use super::installation::{Installation, UNITS};
 use super::layout::Layout;
 use super::machine::Machine;
@@ -109,8 +110,12 @@ fn leave_nothing(layout: &Layout, installation: &Installation, args: &Args) -> R
         return Err(Failure::new(CONFLICT, message).hint("remove a setup with files by hand"));
     }
     let mut below = files::names_in(&layout.state).into_iter().map(|it| layout.state.join(it));
-    let is_of_node = |dir: &PathBuf| IDENTITY_NAMES.iter().any(|name| dir.join(name).is_file());
-    if let Some(data_dir) = below.find(is_of_node).filter(|_| args.delete_data) {
+    let is_of_node = |dir: &PathBuf| {
+        unless_hung(dir).is_none_or(|dir| IDENTITY_NAMES.iter().any(|it| dir.join(it).is_file()))
+    };
+    if args.delete_data
+        && let Some(data_dir) = below.find(is_of_node)
+    {
         let message = format!("no setup says whether the data in {} is needed", data_dir.display());
         return Err(Failure::new(CONFLICT, message).hint("if it is not, empty that directory"));
     }
@@ -193,6 +198,7 @@ fn check_unneeded(
 
 /// Another disk may be mounted in the place of the node's.
 fn check_own_data(node: &Node, progress: &Progress) -> Result<(), Failure> {
+    hung_disk::check(&node.data_dir)?;
     let stored_id = stored_map(&node.data_dir).and_then(|map| map.cluster);
     let ids = stored_id.map(|id| id.to_string()).zip(progress.cluster_id.as_ref());
     let has_names = node
@@ -256,7 +262,8 @@ fn remove_keys(layout: &Layout, machine: Option<&Machine>) -> Result<(), Failure
 }
 
 fn has_data(directory: &Path) -> bool {
-    files::names_in(directory).iter().any(|name| !HARMLESS_FILES.contains(&name.as_str()))
+    let is_data = |name: &String| !HARMLESS_FILES.contains(&name.as_str());
+    unless_hung(directory).is_none_or(|it| files::names_in(it).iter().any(is_data))
 }
 
 fn summary(layout: &Layout, progress: &Progress, kept_data: &[PathBuf]) -> String {

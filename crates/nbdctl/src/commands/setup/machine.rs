@@ -14,10 +14,9 @@ use serde::{Deserialize, Serialize};
 use super::address::{self, with_port};
 use super::data_dirs;
 use super::layout::Layout;
-use super::node::{Node, bad_name};
+use super::node::{Node, bad_name, newest_map};
 use super::progress::Progress;
 use crate::commands::up::{check_ports, print_err};
-use crate::data_dir::stored_map;
 use crate::failure::{CONFLICT, Failure};
 
 /// A node's name is also that of two directories and of a file, which lie beside these.
@@ -189,7 +188,7 @@ impl MachineFlags {
             data_dirs::drop_removed(&mut dirs);
         }
         data_dirs::check_distinct(&dirs, &machine.name)?;
-        let new_dirs = data_dirs::assign(&dirs, &mut machine, progress);
+        let new_dirs = data_dirs::assign(&dirs, &mut machine, progress)?;
         machine.require_encrypted_disk =
             self.require_encrypted_disk.or(machine.require_encrypted_disk);
         let ports = [self.nbd_port, self.grpc_port, self.http_port];
@@ -290,8 +289,7 @@ impl Machine {
 
     /// The newest map on any of the disks.
     pub(super) fn stored_map(&self) -> Option<ClusterMap> {
-        let maps = self.nodes().into_iter().filter_map(|node| stored_map(&node.data_dir));
-        maps.max_by_key(|map| map.version)
+        newest_map(self.nodes().into_iter().map(|node| node.data_dir))
     }
 
     /// Reserves the number of a new disk. The first disk keeps its number in any case.

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use nbd_replica::LEFT_FILE;
 use nbd_store::identity::HARMLESS_FILES;
 
+use super::hung_disk::{self, unless_hung};
 use super::layout::Layout;
 use super::machine::Machine;
 use super::node::Node;
@@ -24,7 +25,8 @@ const DATA_FILE: &str = "data";
 pub(super) fn check_not_left(node: &Node) -> Result<(), Failure> {
     let mark = node.data_dir.join(LEFT_FILE);
     // A failed disk must stop only its own node.
-    let Ok(Some(text)) = files::read(&mark) else { return Ok(()) };
+    let text = unless_hung(&node.data_dir).and_then(|_| files::read(&mark).ok()?);
+    let Some(text) = text else { return Ok(()) };
     let problem = format!("{} is an old copy. {}", node.data_dir.display(), text.trim());
     Err(Failure::new(CONFLICT, problem)
         .hint("mount that disk, and name its directory with --data-dir")
@@ -49,6 +51,8 @@ pub(super) fn check(
         );
         return refuse(format!("{new} has no data of node {name}"), hint);
     }
+    // The node may still run there.
+    hung_disk::check(&present.data_dir)?;
     if present.identity().is_none() {
         check_not_left(wanted)?;
         let mut former = progress.first_data_dir.iter().chain(&progress.former_dirs);

@@ -10,6 +10,7 @@ use nbd_store::Identity;
 
 use super::address::with_port;
 use super::files::Account;
+use super::hung_disk::{self, unless_hung};
 use super::layout::{self, Layout};
 use super::settings;
 use crate::data_dir::stored_map;
@@ -65,7 +66,7 @@ impl Node {
         }
         // The user of the services may not exist yet.
         let account = layout.account().unwrap_or(Some(Account::STRANGER));
-        if let Some(closed) = account.and_then(|account| account.barrier(data)) {
+        if let Some(closed) = account.and_then(|account| account.barrier(unless_hung(data)?)) {
             let closed = closed.display();
             return Err(Failure::usage(format!("the user of the services cannot enter {closed}"))
                 .hint(format!("choose another --data-dir, or run `chmod o+x {closed}`")));
@@ -81,7 +82,8 @@ impl Node {
     ) -> Result<(), Failure> {
         let is_required =
             flag.map_or_else(|| settings::requires_encrypted_disk(layout, &self.name), Ok)?;
-        if is_required && let Some(disk) = UnencryptedDisk::detect(&self.data_dir) {
+        let dir = unless_hung(&self.data_dir);
+        if is_required && let Some(disk) = dir.and_then(UnencryptedDisk::detect) {
             return Err(Failure::new(CONFLICT, disk.to_string()));
         }
         Ok(())
@@ -90,6 +92,7 @@ impl Node {
     /// Fails unless the data directory is empty, or belongs to this node of the cluster `id`.
     pub(super) fn check_data(&self, id: Option<&str>) -> Result<(), Failure> {
         let path = &self.data_dir;
+        hung_disk::check(path)?;
         if !path.exists() {
             return Ok(());
         }
@@ -132,8 +135,14 @@ impl Node {
 
 pub(super) fn identity_in(dir: &Path) -> Option<Identity> {
     // Opening would create a missing directory.
-    let disk = dir.is_dir().then(|| FileDisk::open(dir))?;
+    let disk = unless_hung(dir)?.is_dir().then(|| FileDisk::open(dir))?;
     Identity::peek(&disk.ok()?).ok()?
+}
+
+/// The map with the highest version in any of the data directories.
+pub(super) fn newest_map(dirs: impl IntoIterator<Item: AsRef<Path>>) -> Option<ClusterMap> {
+    let maps = dirs.into_iter().filter_map(|dir| stored_map(unless_hung(dir.as_ref())?));
+    maps.max_by_key(|map| map.version)
 }
 
 pub(super) fn bad_name(problem: String) -> Failure {

@@ -12,6 +12,7 @@ use nbd_replica::MissingDisk;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::hung_disk::unless_hung;
 use super::installation::Installation;
 use super::layout::Layout;
 use super::machine::{Machine, MachineFlags};
@@ -177,8 +178,9 @@ async fn start_units(
     majority: Majority,
 ) -> Result<bool, Failure> {
     let (units, nodes) = (systemd::units(machine), machine.nodes());
-    let enabled = systemd::enable(&units);
-    let detect = |node: &Node| MissingDisk::detect(&node.data_dir, node.id().ok().as_ref());
+    let enabled = systemd::enable_machine(machine);
+    let detect =
+        |node: &Node| MissingDisk::detect(unless_hung(&node.data_dir)?, node.id().ok().as_ref());
     let missing = Vec::from_iter(nodes.iter().filter_map(detect));
     if let Some(first) = missing.first().filter(|_| missing.len() == nodes.len()) {
         return Err(Failure::new(UNAVAILABLE, first.to_string()));

@@ -12,6 +12,7 @@ use nbd_log::io::FileDisk;
 use nbd_model::ClusterMap;
 
 use super::first_start::REPLICAS;
+use super::hung_disk::unless_hung;
 use super::layout::Layout;
 use super::machine::Machine;
 use super::node::Node;
@@ -44,7 +45,8 @@ pub(super) fn of_machine(
     disk_warnings::print(layout, machine);
     let (Machine { name, host, .. }, nodes) = (machine, machine.nodes());
     let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
-    let on_root = |node: &Node| device(&node.data_dir) == device(Path::new("/"));
+    let on_root =
+        |node: &Node| unless_hung(&node.data_dir).and_then(device) == device(Path::new("/"));
     let dirs = Vec::from_iter(nodes.iter().map(|node| node.data_dir.display().to_string()));
     let place = format!(
         "Cluster {} runs on {name} ({host}), with TLS. Its data is in {}{}.{}",
@@ -116,7 +118,7 @@ fn after_removal(machine: &Machine, progress: &Progress) -> String {
 /// A further line, if the node cannot use its whole disk.
 fn data_limit(data_dir: &Path) -> Option<String> {
     // Opening would create a missing directory.
-    let disk = data_dir.is_dir().then(|| FileDisk::open(data_dir))?;
+    let disk = unless_hung(data_dir)?.is_dir().then(|| FileDisk::open(data_dir))?;
     let limit = human::amount(disk.ok()?.data_limit().ok()??);
     Some(format!(
         "\nA file there holds only {limit}. The rest of the disk needs XFS, and no `ulimit -f`."

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use nbd_api_client::SERVER_ENV;
 
 use super::files::{self, Account};
+use super::hung_disk::unless_hung;
 use super::layout::Layout;
 use super::machine::Machine;
 use super::node::Node;
@@ -92,9 +93,31 @@ pub(super) fn node_unit(node: &Node) -> String {
     format!("nbd-replica@{}", node.name)
 }
 
+/// The units of the machine, except for those of disks that hang.
 pub(super) fn units(machine: &Machine) -> Vec<String> {
-    let nodes = machine.nodes();
-    [BALANCER, CONTROL].map(str::to_owned).into_iter().chain(nodes.iter().map(node_unit)).collect()
+    [BALANCER, CONTROL].map(str::to_owned).into_iter().chain(node_units(machine, false)).collect()
+}
+
+fn node_units(machine: &Machine, are_hung: bool) -> Vec<String> {
+    let mut nodes = machine.nodes();
+    nodes.retain(|node| unless_hung(&node.data_dir).is_none() == are_hung);
+    nodes.iter().map(node_unit).collect()
+}
+
+pub(super) fn stop_machine(machine: &Machine) -> Result<()> {
+    systemctl(&["stop"], &units(machine))?;
+    queue_for_hung_disks(&["stop"], machine)
+}
+
+pub(super) fn enable_machine(machine: &Machine) -> Result<()> {
+    let enabled = enable(&units(machine));
+    queue_for_hung_disks(&["enable", "--now"], machine).and(enabled)
+}
+
+/// The nodes of such disks must get new settings too, but nothing may wait for them.
+fn queue_for_hung_disks(words: &[&str], machine: &Machine) -> Result<()> {
+    let units = node_units(machine, true);
+    if units.is_empty() { Ok(()) } else { systemctl(&[&["--no-block"], words].concat(), &units) }
 }
 
 pub(super) fn configure_machine(layout: &Layout, machine: &Machine) -> Result<()> {
@@ -112,7 +135,12 @@ pub(super) fn configure_machine(layout: &Layout, machine: &Machine) -> Result<()
     );
     for node in machine.nodes() {
         // A missing disk must not stop the others.
-        let data_dir = fs::canonicalize(&node.data_dir).unwrap_or_else(|_| node.data_dir.clone());
+        let data_dir = unless_hung(&node.data_dir);
+        if data_dir.is_none() && drop_ins_of(&node_unit(&node)).join(DROP_IN).exists() {
+            continue;
+        }
+        let data_dir = data_dir.and_then(|dir| fs::canonicalize(dir).ok());
+        let data_dir = data_dir.unwrap_or_else(|| node.data_dir.clone());
         write_drop_in(&node_unit(&node), &format!("{}{hide_admins}", data_access(&data_dir)))?;
     }
     write_drop_in(BALANCER, &format!("{wait}{hide_admins}"))?;

@@ -111,6 +111,7 @@ fn commands_for_a_machine_mean_all_its_disks_and_it_outlives_its_first_one() {
 }
 
 mod long {
+    use std::path::PathBuf;
     use std::time::{Duration, Instant};
 
     use nbd_testkit::{noise, require_tools, without_settings};
@@ -161,6 +162,63 @@ mod long {
         a.line("ca rotate");
         wait_for_health(&a);
         sample.check(&c);
+    }
+
+    /// A FUSE file system without a server, on which each call waits until this is dropped.
+    struct HungDisk {
+        path: PathBuf,
+        device: Option<fs::File>,
+    }
+
+    impl HungDisk {
+        fn mount(path: &Path) -> Result<Self, String> {
+            let device = fs::File::options().read(true).write(true).open("/dev/fuse");
+            let device = device.map_err(|error| format!("needs /dev/fuse: {error}"))?;
+            let mut mount = without_settings("mount");
+            mount.args([
+                "-i",
+                "-c",
+                "-t",
+                "fuse",
+                "-o",
+                "fd=0,rootmode=40000,user_id=0,group_id=0",
+            ]);
+            let status = mount.arg("hung").arg(path).stdin(device.try_clone().unwrap()).status();
+            if !status.is_ok_and(|status| status.success()) {
+                return Err("needs root, to mount".to_owned());
+            }
+            Ok(Self { path: path.to_owned(), device: Some(device) })
+        }
+    }
+
+    impl Drop for HungDisk {
+        fn drop(&mut self) {
+            drop(self.device.take());
+            let _ = without_settings("umount").args(["-c", "--lazy"]).arg(&self.path).status();
+        }
+    }
+
+    #[test]
+    fn a_disk_that_hangs_stops_no_command_and_no_other_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let [a, _b, mut c] = three_with_disks(root.path(), &[1, 2]);
+        let sample = Sample::store(&a);
+        c.stop();
+        let hung = match HungDisk::mount(&c.disk(1)) {
+            Ok(hung) => hung,
+            Err(missing) => return nbd_testkit::tools::skip(file!(), &missing),
+        };
+        let warning = format!("the disk of {} has not answered", hung.path.display());
+        assert!(exits(&mut disk_add(&c, &c.disk(3)), 0).1.contains(&warning));
+        assert!(exits(&mut disk_add(&c, &hung.path), 4).1.contains("umount --lazy"));
+        c.start();
+        sample.check(&c);
+        wait_until("the other disks", || of_disks(&a, "state").ends_with("down up up"));
+        c.kill();
+        let mut leave = nbdctl();
+        assert!(
+            exits(leave.args(["leave", "--force", "--dir"]).arg(&c.dir), 0).1.contains(&warning)
+        );
     }
 
     #[test]
