@@ -16,6 +16,10 @@ pub struct RestartStatus {
     pub blockers: Vec<String>,
     /// The shards with fewer than three voters. A restart pauses them, and needs `force`.
     pub small_shards: Vec<u32>,
+    /// Some volumes whose clients could not reconnect with their certificates. A restart takes the
+    /// disk from these clients, and needs `force`.
+    #[serde(default)]
+    pub outdated_clients: Vec<String>,
 }
 
 /// The processes that one order restarts. A machine gets one order for each of its disks.
@@ -53,7 +57,7 @@ pub struct RestartMachine {
     pub machine: String,
     /// The present instance of its node. A repeated request thus causes no second restart.
     pub instance: String,
-    /// Accept that shards with fewer than three voters pause.
+    /// Accept that shards with fewer than three voters pause, and that outdated clients stop.
     #[serde(default)]
     pub force: bool,
 }

@@ -19,6 +19,7 @@ pub enum WarningKind {
     CaKeyMissing,
     CertificateExpires,
     CertificateLacksAddress,
+    ClientCannotReconnect,
     ClockSkew,
     ConfigDiffers,
     ControlSilent,

@@ -97,7 +97,8 @@ impl Connection {
             replies: options.replies,
             allocation_context: true,
             // A client that requests the block size must obey it, so do not request it.
-            info: InfoRequests::default(),
+            // A server takes one that requests no locality for a client that keeps its certificate.
+            info: InfoRequests { locality: true, ..InfoRequests::default() },
         };
         let open = async {
             match address {

@@ -3777,6 +3777,18 @@ pub struct TlsWarnings {
     /// Why the cluster's CAs and revocations are only in memory. Empty if they are stored.
     #[prost(string, tag = "4")]
     pub store_error: ::prost::alloc::string::String,
+    /// The most urgent first. At most 16.
+    #[prost(message, repeated, tag = "5")]
+    pub outdated_clients: ::prost::alloc::vec::Vec<OutdatedClient>,
+}
+/// An attached NBD client that keeps its certificate, which ends soon or has ended.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutdatedClient {
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// A new connection would be refused now.
+    #[prost(bool, tag = "2")]
+    pub refused: bool,
 }
 /// A certificate that expires soon or has expired.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

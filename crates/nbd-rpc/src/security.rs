@@ -36,6 +36,9 @@ use crate::{RecentWarnings, v1};
 /// A gRPC server needs no such byte, because it sends its settings first.
 const RELAY_ACCEPTED: u8 = 1;
 
+/// Each report of a load balancer has the list, and health names only a few.
+const OUTDATED_CLIENTS_MAX: usize = 16;
+
 /// How one process secures its connections to and from node ports. The default uses no TLS. Clones
 /// share their state.
 #[derive(Debug, Clone, Default)]
@@ -105,6 +108,9 @@ impl Security {
         });
         let reload_error = tls.problems().first().map(ToString::to_string).unwrap_or_default();
         let renewal_error = tls.renewal_error().unwrap_or_default();
+        let outdated = tls.outdated_peers().into_iter().take(OUTDATED_CLIENTS_MAX);
+        let outdated =
+            outdated.map(|it| v1::OutdatedClient { volume: it.purpose, refused: it.is_refused });
         Some(v1::TlsStatus {
             hosts: if matches!(role, OwnRole::Balancer) { certificate.hosts() } else { Vec::new() },
             revocation_number: Some(tls.revocation_number()),
@@ -119,6 +125,7 @@ impl Security {
                 reload_error,
                 renewal_error,
                 store_error: tls.store_error().unwrap_or_default(),
+                outdated_clients: outdated.collect(),
             }),
         })
     }

@@ -321,10 +321,13 @@ impl Tls {
 
     /// A process that loads a revocation closes the connections of this certificate.
     fn close_streams(&self, is_revoked: impl Fn(&Certificate) -> bool) {
-        let open: Vec<_> = self.0.streams.lock().iter().filter_map(Weak::upgrade).collect();
-        for stream in open.iter().filter(|stream| stream.peer().is_some_and(&is_revoked)) {
+        for stream in self.open_streams().iter().filter(|it| it.peer().is_some_and(&is_revoked)) {
             stream.revoke();
         }
+    }
+
+    pub(crate) fn open_streams(&self) -> Vec<Arc<Secured>> {
+        self.0.streams.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     fn log_state(&self, event: &str) {

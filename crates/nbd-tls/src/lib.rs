@@ -23,6 +23,7 @@
 //! - `pinned`: clients that know only the hash of the CA.
 //! - `outside`: [`OutsideTrust`], for the servers of other products.
 //! - `refusal`: why a handshake failed.
+//! - `kept`: peers that cannot renew their certificate.
 //! - `renewed`: checks a renewed certificate before it is stored.
 //! - `stream`, `records`: [`Stream`], and its encryption.
 //! - `blocking`: [`BlockingStream`], for clients without a runtime.
@@ -34,6 +35,7 @@ mod expiry;
 pub mod files;
 mod handshake;
 mod identity;
+mod kept;
 mod limits;
 mod loaded;
 pub mod names;
@@ -57,6 +59,7 @@ pub use handshake::{FIRST_BYTE, Port, Protocol};
 pub use identity::{
     Certificate, Identity, Role, any_node_dns_name, node_dns_name, service_dns_name,
 };
+pub use kept::OutdatedPeer;
 pub use outside::OutsideTrust;
 pub use policy::{Mode, Policy};
 pub use refusal::{Reason, Refusal};

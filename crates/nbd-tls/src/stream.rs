@@ -5,8 +5,8 @@ use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, BytesMut};
@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::TcpStream;
 use tracing::warn;
 
+use crate::kept::Kept;
 use crate::records::{Records, read_once, would_block};
 use crate::{BoxFuture, Certificate, Identity, Protocol, Reason, Refusal};
 
@@ -43,6 +44,7 @@ pub(crate) struct Secured {
     peer: Option<Certificate>,
     protocol: Option<Protocol>,
     is_revoked: AtomicBool,
+    pub(crate) kept: OnceLock<Kept>,
 }
 
 impl From<TcpStream> for Stream {
@@ -228,7 +230,7 @@ impl Stream {
         SockRef::from(self.tcp()).shutdown(Shutdown::Write)
     }
 
-    fn tls(&self) -> Option<&Secured> {
+    pub(crate) fn tls(&self) -> Option<&Secured> {
         match &self.0 {
             Kind::Plain(_) => None,
             Kind::Tls(tls) => Some(tls),
@@ -243,7 +245,8 @@ impl Secured {
         peer: Option<Certificate>,
         protocol: Option<Protocol>,
     ) -> Self {
-        Self { tcp, records: Mutex::new(records), peer, protocol, is_revoked: false.into() }
+        let (records, kept) = (Mutex::new(records), OnceLock::new());
+        Self { tcp, records, peer, protocol, is_revoked: false.into(), kept }
     }
 
     pub(crate) const fn peer(&self) -> Option<&Certificate> {

@@ -425,6 +425,7 @@ fn restart_examples() -> [Example; 2] {
         skipped: Vec::new(),
         blockers: Vec::new(),
         small_shards: vec![0],
+        outdated_clients: Vec::new(),
     };
     [
         example("getRestart").gets(&status),

@@ -85,6 +85,11 @@ fn checked_order(
     if let Some(blocker) = status.blockers.first() {
         return Err(format!("{blocker}: see `nbdctl health`"));
     }
+    if let Some(volume) = status.outdated_clients.first().filter(|_| !request.force) {
+        return Err(format!(
+            "the client of volume {volume} cannot reconnect: set force to stop it"
+        ));
+    }
     if let Some(shard) = status.small_shards.first().filter(|_| !request.force) {
         return Err(format!("shard {shard} has fewer than three voters: set force to pause it"));
     }

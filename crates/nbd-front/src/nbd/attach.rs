@@ -64,6 +64,10 @@ pub(super) async fn serve(stream: TcpStream, origin: ConnectionOrigin, front: &A
     let Some(mut client) = opened.session else { return };
     if let Some((stream, negotiated, meter)) = negotiated {
         let export = negotiated.export.name.to_string();
+        // Only the clients of this product ask, and they read their files anew.
+        if let Some(tls) = front.tls.as_ref().filter(|_| !handshake.has_asked_for_locality()) {
+            tls.watch_kept_certificate(&stream, &export);
+        }
         let front = Arc::clone(front);
         let attached = Attached { stream, input, negotiated, client, meter, front };
         let certificate = opened.client.certificate.as_ref().map(Principal::to_string);

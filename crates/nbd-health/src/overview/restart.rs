@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use nbd_api::HealthStatus;
 use nbd_api::restart::{MachineProcesses, RestartStatus, RunningProcess};
 use nbd_map::restart::has_expired;
-use nbd_model::cluster_map::{RestartOrder, RestartStage};
+use nbd_model::cluster_map::{DiskName, RestartOrder, RestartStage};
 use nbd_planted::{Fault, is_planted};
 
 use super::Overview;
@@ -42,7 +42,12 @@ impl Overview {
             blockers.extend(reason.map(|reason| format!("shard {shard} is degraded: {reason}")));
         }
         let map_version = self.map.as_ref().map_or(0, |map| map.version);
-        RestartStatus { map_version, machines, skipped, blockers, small_shards }
+        let restarts = |server: &str| {
+            machines.iter().any(|it| DiskName::of_node(&it.machine, server).is_some())
+        };
+        let outdated = self.volumes_of_outdated_clients(true, restarts);
+        let outdated_clients = outdated.into_iter().map(str::to_owned).collect();
+        RestartStatus { map_version, machines, skipped, blockers, small_shards, outdated_clients }
     }
 
     /// The machines that obey orders, and the names of the other processes.

@@ -13,6 +13,7 @@ mod disks;
 mod encryption;
 mod groups;
 mod histories;
+mod kept_certificates;
 mod level;
 mod links;
 mod placement;
@@ -38,6 +39,7 @@ impl Overview {
         warnings.extend(placement::warnings(self));
         warnings.extend(zones::warnings(self));
         warnings.extend(certificates::warnings(self));
+        warnings.extend(kept_certificates::warnings(self));
         warnings.extend(access::warnings(self));
         warnings.extend(encryption::warnings(self));
         warnings.extend(projects::warnings(self));
@@ -68,6 +70,16 @@ fn warning(
     advice: String,
 ) -> HealthWarning {
     HealthWarning { node: node.map(str::to_owned), ..HealthWarning::new(kind, message, advice) }
+}
+
+/// The first few of `names`, and the number of the others. `None` without a name.
+fn some_names(names: &[&str]) -> Option<String> {
+    const SHOWN_MAX: usize = 5;
+    match names.len() {
+        0 => None,
+        1..=SHOWN_MAX => Some(names.join(", ")),
+        count => Some(format!("{} and {} more", names[..SHOWN_MAX].join(", "), count - SHOWN_MAX)),
+    }
 }
 
 /// Formats a time in the largest unit that leaves a useful number.

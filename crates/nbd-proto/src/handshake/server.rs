@@ -64,6 +64,7 @@ pub struct ServerHandshake {
     multi_conn: bool,
     /// What answers say about this server, on request.
     locality: Option<Locality>,
+    has_asked_for_locality: bool,
     /// The negotiated style, which is never downgraded. With simple replies, `selection` is `None`.
     replies: ReplyStyle,
     /// Export for which `base:allocation` is selected, by the name the client used.
@@ -186,6 +187,7 @@ impl ServerHandshake {
             no_zeroes: false,
             multi_conn: true,
             locality: None,
+            has_asked_for_locality: false,
             replies: ReplyStyle::Simple,
             selection: None,
             options: 0,
@@ -320,6 +322,12 @@ impl ServerHandshake {
     /// Sets what later answers say about this server. A refusal never includes it.
     pub const fn offer_locality(&mut self, locality: Option<Locality>) {
         self.locality = locality;
+    }
+
+    /// Whether the client knows the info type of this server. Other servers' clients do not.
+    #[must_use]
+    pub const fn has_asked_for_locality(&self) -> bool {
+        self.has_asked_for_locality
     }
 
     /// Answers [`HandshakeEvent::List`] with names and descriptions, which may be empty. A list
@@ -639,6 +647,7 @@ impl ServerHandshake {
             let sizes = [BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, payload].map(u32::to_be_bytes);
             self.info(option, info::BLOCK_SIZE, &[sizes.as_flattened()]);
         }
+        self.has_asked_for_locality |= requests.locality;
         if let Some(locality) = self.locality.filter(|_| requests.locality) {
             self.info(option, info::LOCALITY, &[locality.encode().as_slice()]);
         }

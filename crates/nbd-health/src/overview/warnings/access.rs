@@ -4,14 +4,11 @@
 use nbd_api::access::{ControlProcess, RotationStep};
 use nbd_api::{HealthWarning, WarningKind};
 
-use super::{Overview, warning};
+use super::{Overview, some_names, warning};
 
 /// The advice for a process whose revocation list is older than that of the record.
 pub(super) const FOLLOW_MAP: &str = "it takes the list from the cluster within seconds; if not, \
     check its log and its link to the nodes";
-
-/// The most clients that one warning names.
-const NAMES_MAX: usize = 5;
 
 const RENEW_JOINED: &str = "run `nbdctl health` there as the user who has joined, also \
     after the expiry; if it is gone, run `nbdctl ca revoke NAME`";
@@ -109,11 +106,7 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
 }
 
 fn expiring(names: &[&str], advice: &str) -> Option<HealthWarning> {
-    let who = match names.len() {
-        0 => return None,
-        1..=NAMES_MAX => names.join(", "),
-        count => format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX),
-    };
+    let who = some_names(names)?;
     let message = format!("the client certificate of {who} expires soon, or has expired");
     Some(warning(WarningKind::CertificateExpires, None, message, advice.to_owned()))
 }

@@ -48,7 +48,7 @@ fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
     let change_ca = if access.is_some() { ROTATE } else { CHANGE_CA };
     for (node, who, tls, is_enrolled) in processes {
         let Some(tls) = tls else { continue };
-        let v1::TlsWarnings { expiring, reload_error, renewal_error, store_error } =
+        let v1::TlsWarnings { expiring, reload_error, renewal_error, store_error, .. } =
             tls.warnings.clone().unwrap_or_else(|| of_earlier_release(tls.expires_ms, now_ms));
         let (renew, mend_renewal) =
             if is_enrolled { (RENEW_LOCALLY, START_CONTROL) } else { (RENEW, MEND_RENEWAL) };

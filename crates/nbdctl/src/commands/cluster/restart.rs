@@ -33,7 +33,8 @@ return.";
 /// Flags of `nbdctl cluster restart`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Flags {
-    /// Accept that shards with fewer than three voters pause.
+    /// Accept that shards with fewer than three voters pause, and that clients with an outdated
+    /// certificate lose their volumes.
     #[arg(long)]
     force: bool,
 
@@ -168,13 +169,26 @@ fn check(status: &RestartStatus, force: bool) -> Result<(), Failure> {
         let failure = status.blockers.iter().fold(failure, Failure::note);
         return Err(failure.hint("repeat the command once `nbdctl health` shows no problem"));
     }
-    if let Some(shard) = status.small_shards.first().filter(|_| !force) {
-        let text = format!("shard {shard} has fewer than three voters, so its I/O would pause");
-        return Err(
-            Failure::new(CONFLICT, text).hint("accept this with `nbdctl cluster restart --force`")
-        );
-    }
-    Ok(())
+    let small = status.small_shards.first();
+    let pause = small
+        .map(|shard| format!("shard {shard} has fewer than three voters, so its I/O would pause"));
+    let volumes = human::visible(&status.outdated_clients.join(", "));
+    let loss = (!volumes.is_empty()).then(|| {
+        format!("the client of volume {volumes} could not reconnect with its certificate")
+    });
+    let failure = match (loss, pause) {
+        (Some(loss), _) if force => {
+            warn(&format!("{loss}, and loses the volume"));
+            return Ok(());
+        }
+        (Some(loss), pause) => pause
+            .into_iter()
+            .fold(Failure::new(CONFLICT, loss), Failure::note)
+            .hint("first restart or migrate its virtual machine, or restart the program"),
+        (None, Some(pause)) if !force => Failure::new(CONFLICT, pause),
+        (None, _) => return Ok(()),
+    };
+    Err(failure.hint("accept this with `nbdctl cluster restart --force`"))
 }
 
 fn warn_of_silent_processes(machines: &[MachineProcesses]) {
@@ -199,7 +213,9 @@ fn warn_of_clients(client: &Client, machines: &[MachineProcesses]) -> Result<(),
         for line in &clients {
             stderr::print_line(&human::visible(line));
         }
-        stderr::print_line("Those of `nbdctl attach` and `nbdctl qemu-disk` do reconnect.");
+        stderr::print_line(
+            "Devices of `nbdctl attach`, and clients of the local socket, only pause.",
+        );
     }
     Ok(())
 }
