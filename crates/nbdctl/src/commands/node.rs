@@ -4,13 +4,14 @@
 
 mod stop;
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 
 use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState, UpdateNode, WarningKind};
 use nbd_model::cluster_map::DiskName;
 
-use crate::api::{ApiFlags, ListScope, WaitFlags, requests};
+use crate::api::{ApiFlags, Client, ListScope, WaitFlags, requests};
 use crate::commands::operation;
 use crate::commands::shard::{optional, role};
 use crate::failure::Failure;
@@ -147,6 +148,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 }
 
 fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
+    warn_of_own_clients(&context.client, node);
     let response = context.client.send(&requests::remove_node(node))?;
     operation::report_started(&mut context, &response, wait)?;
     // The node may be the last one that a process knows at its start.
@@ -162,6 +164,23 @@ fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Fai
         nbd_service::stderr::print_line(STOLEN_MACHINE);
     }
     Ok(())
+}
+
+/// The end of a removal revokes the certificate with which the machine itself attaches volumes.
+fn warn_of_own_clients(client: &Client, machine: &str) {
+    let Ok(sessions) = client.collect(&requests::sessions(None, None), ListScope::All) else {
+        return;
+    };
+    let own = Some(format!("{}.{machine}", nbd_ca::ROOT));
+    let used = sessions.items.iter().filter(|session| {
+        session.attachment.as_ref().is_some_and(|attachment| attachment.certificate == own)
+    });
+    for volume in BTreeSet::from_iter(used.map(|session| session.volume.as_str())) {
+        nbd_service::stderr::print_line(&human::visible(&format!(
+            "warning: {machine} itself uses volume {volume}, and loses it when the removal ends: \
+             stop or migrate that client, or keep the machine with `nbdctl node remove --cancel`"
+        )));
+    }
 }
 
 fn cordon(mut context: CommandContext, node: &str, is_cordoned: bool) -> Result<(), Failure> {
