@@ -19,7 +19,6 @@ use nbd_proto::{ExportName, RemoteExport, ReplyStyle, encode_disconnect};
 use nbd_tls::{Stream, Tls};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use crate::limits::{ATTACH_TIMEOUT, DESCRIBE_TIMEOUT, STALL_TIMEOUT};
@@ -284,9 +283,8 @@ impl Race {
         address: SocketAddr,
     ) -> Result<Answer<Offer>, DialError> {
         let started_at = Instant::now();
-        let stream = TcpStream::connect(address).await?;
+        let stream = tcp::connect(address, self.tls.as_ref(), self.socket_timeout).await?;
         let round_trip = started_at.elapsed();
-        tcp::set_options(&stream, self.socket_timeout)?;
         let socket = SocketId::of(&stream)?;
         let mut negotiation = Negotiation::new(stream, &server, self.tls.clone());
         match self.describe(&mut negotiation, &self.target.export(self.claim)?).await {

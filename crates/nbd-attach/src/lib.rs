@@ -57,7 +57,7 @@ pub use machine::{AttachOptions, Growth, Listed, Machine, State};
 pub use nbd_client::Preference;
 pub use program::Args;
 pub use record::STATE_DIRECTORY;
-pub use tcp::set_options as set_tcp_options;
+pub use tcp::connect as connect_to_server;
 pub use watchdog::{Verdict, Watchdog};
 pub use writer_file::WriterFile;
 pub use writer_id::WriterId;

@@ -1,22 +1,38 @@
-//! The TCP socket of a device, which only the kernel may hold.
+//! The socket of a device, which only the kernel may hold.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+use nbd_net::own_address;
+use nbd_tls::{Tls, local};
 use parking_lot::Mutex;
 use rustix::net::sockopt::{self, Timeout};
 use serde::{Deserialize, Serialize};
+use tokio::net::{TcpStream, UnixStream};
 
 use crate::limits::{KEEPALIVE_MAX, UNMANAGED_TIMEOUT};
 
-/// The kernel's tables of TCP sockets in this network namespace.
-const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+/// The kernel's tables of sockets in this network namespace.
+const TABLES: [Table; 3] = [
+    Table { path: "/proc/net/tcp", state: 3, established: "01", inode: 9 },
+    Table { path: "/proc/net/tcp6", state: 3, established: "01", inode: 9 },
+    // This state outlasts the peer. But the device manager holds such a socket, and closes it then.
+    Table { path: "/proc/net/unix", state: 5, established: "03", inode: 6 },
+];
 
-/// The state `ESTABLISHED` in these tables.
-const ESTABLISHED: &str = "01";
+/// The numbers are those of columns.
+struct Table {
+    path: &'static str,
+    state: usize,
+    established: &'static str,
+    inode: usize,
+}
 
 /// The inode of a socket. It lets any process find the socket in the kernel's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,25 +73,58 @@ impl Established {
     fn read() -> Self {
         let read_at = Instant::now();
         // A read can skip a line while the table changes, so only two misses count.
-        let tables = TABLES.iter().chain(&TABLES).filter_map(|table| File::open(table).ok());
-        let lines = tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok));
-        let socket = |line: String| {
-            let mut columns = line.split_whitespace();
-            columns.nth(3).filter(|state| *state == ESTABLISHED)?;
-            columns.nth(5)?.parse().ok().map(SocketId)
-        };
-        Self { read_at, sockets: lines.filter_map(socket).collect() }
+        Self { read_at, sockets: TABLES.iter().chain(&TABLES).flat_map(Table::read).collect() }
     }
+}
+
+impl Table {
+    fn read(&self) -> impl Iterator<Item = SocketId> {
+        // The path of a Unix socket need not be text.
+        let lines =
+            File::open(self.path).into_iter().flat_map(|it| BufReader::new(it).split(b'\n'));
+        lines.map_while(Result::ok).filter_map(|line| {
+            let line = String::from_utf8_lossy(&line);
+            let column = |index| line.split_whitespace().nth(index);
+            column(self.state).filter(|state| *state == self.established)?;
+            column(self.inode)?.parse().ok().map(SocketId)
+        })
+    }
+}
+
+/// Connects to a server, with timeouts for a vanished peer. The load balancer of this machine is
+/// reached over its Unix socket, if that lies beside the directory of `tls`, and answers.
+///
+/// # Errors
+/// The server cannot be reached over TCP either.
+pub async fn connect(
+    address: SocketAddr,
+    tls: Option<&Tls>,
+    timeout: Duration,
+) -> io::Result<TcpStream> {
+    if let Some(tls) = tls
+        && let Some(socket) = connect_locally(address, tls.dir()).await
+    {
+        return Ok(socket);
+    }
+    let socket = TcpStream::connect(address).await?;
+    set_options(&socket, timeout)?;
+    Ok(socket)
+}
+
+async fn connect_locally(address: SocketAddr, tls: &Path) -> Option<TcpStream> {
+    own_address::is_own(own_address::reachable(address).ip()).then_some(())?;
+    let path = local::socket_path(&tls.with_file_name(nbd_ca::BALANCER), address.port());
+    let socket = UnixStream::connect(path).await.ok()?;
+    // Another user could pass the handshake on to the real server, and then read the data.
+    let is_trusted = socket.peer_cred().ok()?.uid() == tls.metadata().ok()?.uid();
+    local::in_place_of_tcp(is_trusted.then_some(socket)?).ok()
 }
 
 /// Makes a connection fail if a send blocks for `timeout`, or if its peer vanishes.
 ///
 /// A blocked send holds the driver's lock of the socket. Without the send timeout, nothing could
 /// take such a connection from the kernel.
-///
-/// # Errors
-/// The kernel refuses an option.
-pub fn set_options(socket: impl AsFd, timeout: Duration) -> io::Result<()> {
+pub(crate) fn set_options(socket: impl AsFd, timeout: Duration) -> io::Result<()> {
     let socket = socket.as_fd();
     sockopt::set_tcp_nodelay(socket, true)?;
     sockopt::set_socket_timeout(socket, Timeout::Send, Some(timeout))?;
@@ -107,6 +156,15 @@ mod tests {
             socket.shutdown(std::net::Shutdown::Both).unwrap();
             assert!(!id.is_established(Instant::now()));
         }
+    }
+
+    #[test]
+    fn a_unix_socket_counts_until_it_is_closed() {
+        let (socket, _peer) = std::os::unix::net::UnixStream::pair().unwrap();
+        let id = SocketId::of(&socket).unwrap();
+        assert!(id.is_established(Instant::now()));
+        drop(socket);
+        assert!(!id.is_established(Instant::now()));
     }
 
     // An idle device must reconnect before the cluster lets another writer replace it.

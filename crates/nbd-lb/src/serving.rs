@@ -23,11 +23,13 @@ use std::time::Duration;
 
 use axum::Router;
 use nbd_front::{ConnectionLimit, Front, Listener, Takeover};
+use nbd_map::restart;
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::known_cluster::KnownCluster;
 use nbd_service::http::serve_http;
 use nbd_service::tls::Tls;
 use nbd_service::{Readiness, Shutdown};
+use nbd_tls::local;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -113,6 +115,7 @@ impl Serving {
         let accepting = self.draining.child_token();
         let answering = self.shutdown.token().child_token();
         let listener = Listener::with_limit(self.connections.clone(), nbd, Arc::clone(&self.front));
+        let listener = listener.with_local(self.listen_locally());
         self.shutdown.spawn(listener.run_until(accepting.clone().cancelled_owned()));
         let served = serve_http(http, self.router.clone(), self.tls.clone(), answering.clone());
         self.shutdown.spawn(served);
@@ -125,6 +128,14 @@ impl Serving {
         accepting.cancel();
         answering.cancel();
         Some(successor)
+    }
+
+    /// Replaces the socket of an earlier process. Clients use TCP whenever it does not answer.
+    fn listen_locally(&self) -> Option<UnixListener> {
+        // Operators copy other TLS directories, and some programs cannot copy a socket.
+        let dir = self.tls.as_ref().filter(|_| restart::setup_machine().is_some())?.dir();
+        let listener = takeover::listen(&local::socket_path(dir, self.addresses[0].port()));
+        listener.inspect_err(|error| info!(%error, "clients on this machine use TCP")).ok()
     }
 
     /// Hands off clients to the serving process. Returns newly bound sockets if no other process

@@ -12,8 +12,13 @@ use tracing::info;
 /// such a process is known to have a supervisor that starts it again.
 #[must_use]
 pub fn runs_on(node: &NodeName) -> bool {
-    let machine = std::env::var("NBD_SETUP_MACHINE");
-    machine.is_ok_and(|machine| DiskName::of_node(node.as_str(), &machine).is_some())
+    setup_machine().is_some_and(|machine| DiskName::of_node(node.as_str(), &machine).is_some())
+}
+
+/// The name of this machine, if `nbdctl init` or `nbdctl join` has set this process up.
+#[must_use]
+pub fn setup_machine() -> Option<String> {
+    std::env::var("NBD_SETUP_MACHINE").ok()
 }
 
 /// The instance of a control API: a random number that lasts as long as the process.

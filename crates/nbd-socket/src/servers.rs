@@ -17,7 +17,6 @@ use nbd_proto::limits::LIST_REPLY_BYTES_MAX;
 use nbd_proto::{ExportName, ExportRefusal, RemoteExport};
 use nbd_service::machine;
 use nbd_tls::Tls;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use crate::link::Link;
@@ -220,9 +219,8 @@ async fn describe(
     features: Features,
 ) -> Result<Answer<Offer>, Refusal> {
     let started_at = Instant::now();
-    let stream = TcpStream::connect(address).await?;
+    let stream = nbd_attach::connect_to_server(address, tls.as_ref(), STALL_TIMEOUT).await?;
     let round_trip = started_at.elapsed();
-    nbd_attach::set_tcp_options(&stream, STALL_TIMEOUT)?;
     let mut negotiation = Negotiation::with_features(stream, &server, tls, features);
     let export = negotiation.describe(&export).await?;
     let locality = export.locality;

@@ -19,7 +19,7 @@ use crate::pinned::SERVER_NAME;
 use crate::records::Records;
 use crate::stream::Secured;
 use crate::verify::{Presented, Verifier, provider, time_defect};
-use crate::{BoxFuture, Certificate, Reason, Refusal, Role, Stream, Tls};
+use crate::{BoxFuture, Certificate, Reason, Refusal, Role, Stream, Tls, local};
 
 /// The first byte of every TLS connection. Ports that also accept plain connections peek at it.
 pub const FIRST_BYTE: u8 = 0x16;
@@ -130,8 +130,9 @@ impl Tls {
         Box::pin(async move { self.secure(tcp, handshake?).await })
     }
 
-    async fn secure(&self, tcp: TcpStream, handshake: Handshake) -> Result<Stream, Refusal> {
+    async fn secure(&self, mut tcp: TcpStream, handshake: Handshake) -> Result<Stream, Refusal> {
         let Handshake { connection, presented } = handshake;
+        let is_server = matches!(connection, Connection::Server(_));
         let mut records = Records::new(connection);
         if let Err(error) = records.handshake(&tcp).await {
             let refusal = refusal(&error, &presented);
@@ -140,6 +141,8 @@ impl Tls {
             }
             return Err(refusal);
         }
+        let is_plain = local::end_encryption(&mut tcp, is_server).await;
+        records.is_plain = is_plain.map_err(|error| refusal(&error, &presented))?;
         let protocol = records.alpn().and_then(Protocol::from_alpn);
         let secured = Arc::new(Secured::new(tcp, records, presented.get().cloned(), protocol));
         self.register(&secured);

@@ -24,6 +24,7 @@
 //! - `outside`: [`OutsideTrust`], for the servers of other products.
 //! - `refusal`: why a handshake failed.
 //! - `kept`: peers that cannot renew their certificate.
+//! - [`local`]: connections within a machine, which are authenticated but not encrypted.
 //! - `renewed`: checks a renewed certificate before it is stored.
 //! - `stream`, `records`: [`Stream`], and its encryption.
 //! - `blocking`: [`BlockingStream`], for clients without a runtime.
@@ -38,6 +39,7 @@ mod identity;
 mod kept;
 mod limits;
 mod loaded;
+pub mod local;
 pub mod names;
 mod outside;
 pub mod pem;

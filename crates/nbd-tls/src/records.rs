@@ -38,6 +38,8 @@ pub(crate) struct Records {
     end: Option<End>,
     /// Bytes of [`Self::write`] that are encrypted, but not yet reported as written.
     unreported: usize,
+    /// All bytes pass as they are: see [`local`](crate::local).
+    pub(crate) is_plain: bool,
 }
 
 enum End {
@@ -66,7 +68,7 @@ impl Sink<'_> {
 impl Records {
     pub(crate) fn new(mut connection: Connection) -> Self {
         connection.set_buffer_limit(Some(SEND_BYTES_MAX));
-        Self { connection, decrypted: BytesMut::new(), end: None, unreported: 0 }
+        Self { connection, decrypted: BytesMut::new(), end: None, unreported: 0, is_plain: false }
     }
 
     pub(crate) async fn handshake(&mut self, tcp: &TcpStream) -> io::Result<()> {
@@ -143,6 +145,9 @@ impl Records {
             let count = read_once(tcp, wanted, || tcp.try_read(&mut buffer[..wanted]))?;
             if count == 0 {
                 self.end = Some(End::Closed);
+            } else if self.is_plain {
+                let taken = sink.take(&buffer[..count]);
+                self.decrypted.extend_from_slice(&buffer[taken..count]);
             } else if let Err(error) = self.decrypt(&buffer[..count], sink) {
                 self.end = Some(End::Failed(Refusal::from_io(&error)));
                 // Sends the alert. Output that waits must not leave behind its writer's back.
@@ -180,6 +185,9 @@ impl Records {
     /// Reports bytes as written only once their records are in the socket. See
     /// [`Stream::try_write_vectored`](crate::Stream::try_write_vectored).
     pub(crate) fn write(&mut self, tcp: &TcpStream, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        if self.is_plain {
+            return tcp.try_write_vectored(slices);
+        }
         if self.unreported == 0 {
             self.flush(tcp)?;
             self.unreported = self.connection.writer().write_vectored(slices)?;
@@ -196,6 +204,9 @@ impl Records {
         tcp: &TcpStream,
         slices: &[IoSlice<'_>],
     ) -> io::Result<usize> {
+        if self.is_plain {
+            return tcp.try_write_vectored(slices);
+        }
         self.flush(tcp)?;
         let count = self.connection.writer().write_vectored(slices)?;
         would_block(self.flush(tcp))?;
@@ -214,7 +225,9 @@ impl Records {
 
     /// Sends `close_notify`, or fails with `WouldBlock`. It may be called again.
     pub(crate) fn close(&mut self, tcp: &TcpStream) -> io::Result<()> {
-        self.connection.send_close_notify();
+        if !self.is_plain {
+            self.connection.send_close_notify();
+        }
         self.flush(tcp)
     }
 }

@@ -58,7 +58,8 @@ impl Stream {
         Self(Kind::Tls(secured))
     }
 
-    /// The socket, for options and events. Never read from it or write to it.
+    /// The socket, for options and events. Never read from it or write to it. It may be a
+    /// [Unix socket](crate::local::in_place_of_tcp).
     #[inline]
     #[must_use]
     pub fn tcp(&self) -> &TcpStream {
@@ -282,7 +283,11 @@ impl Secured {
     }
 
     fn read_into(&self, limit: usize, buffer: &mut dyn BufMut) -> io::Result<usize> {
-        self.records()?.read(&self.tcp, limit, &mut |bytes| buffer.put_slice(bytes))
+        let mut records = self.records()?;
+        if records.is_plain && !records.has_input() {
+            return read_once(&self.tcp, limit, || self.tcp.try_read_buf(&mut buffer.limit(limit)));
+        }
+        records.read(&self.tcp, limit, &mut |bytes| buffer.put_slice(bytes))
     }
 
     fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
@@ -291,8 +296,7 @@ impl Secured {
 
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
-            let limit = buffer.remaining();
-            let read = self.records()?.read(&self.tcp, limit, &mut |bytes| buffer.put_slice(bytes));
+            let read = self.read_into(buffer.remaining(), buffer);
             if !would_block(read.map(|_| ()))? {
                 return Poll::Ready(Ok(()));
             }

@@ -1,12 +1,14 @@
 //! Accepts NBD connections.
 
 use std::future::Future;
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_net::{canonical, set_options};
-use tokio::net::{TcpListener, TcpStream};
+use nbd_tls::local;
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tracing::{Instrument, Span, debug, info, info_span, warn};
 
 use super::Front;
@@ -16,10 +18,14 @@ use super::connection_limit::{ConnectionLimit, ConnectionOrigin, ConnectionPermi
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
+/// Stands for a client of the Unix socket. No TCP client has the port 0.
+const LOCAL_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
 /// Accepts connections until the process shuts down.
 #[derive(Debug)]
 pub struct Listener {
     socket: TcpListener,
+    local: Option<UnixListener>,
     front: Arc<Front>,
     connections: ConnectionLimit,
 }
@@ -39,7 +45,13 @@ impl Listener {
         socket: TcpListener,
         front: Arc<Front>,
     ) -> Self {
-        Self { socket, front, connections }
+        Self { socket, local: None, front, connections }
+    }
+
+    /// Also accepts the clients of this machine on a Unix socket: see [`nbd_tls::local`].
+    #[must_use]
+    pub fn with_local(self, local: Option<UnixListener>) -> Self {
+        Self { local, ..self }
     }
 
     /// Runs until shutdown begins. Each connection is a task that the shutdown waits for.
@@ -55,6 +67,7 @@ impl Listener {
             let accepted = tokio::select! {
                 () = &mut stop => return,
                 accepted = self.socket.accept() => accepted,
+                accepted = self.accept_local() => accepted,
             };
             match accepted {
                 Ok((stream, peer)) => self.spawn(stream, canonical(peer)),
@@ -66,6 +79,11 @@ impl Listener {
         }
     }
 
+    async fn accept_local(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        let Some(listener) = &self.local else { return std::future::pending().await };
+        Ok((local::in_place_of_tcp(listener.accept().await?.0)?, LOCAL_PEER))
+    }
+
     fn spawn(&self, stream: TcpStream, peer: SocketAddr) {
         let Some(permit) = self.connections.try_acquire() else {
             // NBD has no error message at this stage, so close before the greeting.
@@ -73,7 +91,9 @@ impl Listener {
             self.front.metrics.connections_refused.increment(1);
             return;
         };
-        if let Err(error) = set_options(&stream) {
+        if peer != LOCAL_PEER
+            && let Err(error) = set_options(&stream)
+        {
             debug!(%peer, %error, "cannot set socket options");
             return;
         }

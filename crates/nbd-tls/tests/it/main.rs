@@ -4,6 +4,7 @@
 
 mod expiry;
 mod handshakes;
+mod local;
 mod pem;
 mod policy;
 mod reloads;
