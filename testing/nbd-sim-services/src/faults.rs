@@ -96,6 +96,8 @@ pub(crate) enum Fault {
     SecondInstance,
     /// The load balancer of both ends of a migration is cut off for longer than the writer timeout.
     CutOffHosts,
+    /// The forwarder of a local socket loses its load balancer, again and again.
+    LostForwarderLink,
     /// A single writer reads from its follower, while logs hang. Then it is fenced.
     LocalReads,
     /// A single writer reads on the machine of a follower that needs a resync.
@@ -247,6 +249,7 @@ impl Fault {
                 Self::LimitedVolume,
                 Self::SecondInstance,
                 Self::CutOffHosts,
+                Self::LostForwarderLink,
                 Self::LocalReads,
                 Self::ReadsInResync,
                 Self::SlowElection,
@@ -410,6 +413,7 @@ impl World {
             Fault::LimitedVolume => self.exceed_limit(machine)?,
             Fault::SecondInstance => self.start_second_instance(machine)?,
             Fault::CutOffHosts => self.cut_off_migration(machine)?,
+            Fault::LostForwarderLink => self.disturb_forwarder(machine)?,
             Fault::LocalReads => self.disturb_local_reads()?,
             Fault::ReadsInResync => self.read_during_resync()?,
             Fault::SlowElection => self.elect_on_slow_disks(machine)?,
@@ -480,6 +484,7 @@ impl World {
             | Fault::LostSuccessor
             | Fault::SecondInstance
             | Fault::CutOffHosts
+            | Fault::LostForwarderLink
             | Fault::LimitedVolume
             | Fault::Crowd => self.scenario.balancer_machines(),
             Fault::HungDisk | Fault::SlowDisk | Fault::FullDisk => nodes,

@@ -10,6 +10,7 @@
 //! - `exits`: nodes that must end by themselves.
 //! - `limits`: requests that wait for the limit of their volume.
 //! - `local_reads`: a single writer whose follower lags, is ahead, or needs a resync.
+//! - `local_socket`: a forwarder that loses its load balancer.
 //! - `lost_writes`: old copies and discarded logs in a shard without a spare voter.
 //! - `moves`: wrong orders, outages and removed founders in a grown cluster.
 //! - `sick_parts`: disks that stay slow, and links that drop large packets.
@@ -24,6 +25,7 @@ mod disks;
 mod exits;
 mod limits;
 mod local_reads;
+mod local_socket;
 mod lost_writes;
 mod moves;
 mod sick_parts;

@@ -13,6 +13,7 @@
 //! `residents` must survive these splits. `life` plays years of losses and repairs.
 //! `migrations` moves virtual machines between hosts. `groups` takes snapshots at one instant.
 //! `jobs` lets the cluster back up and restore a volume, while the runners die.
+//! `local_socket` runs a forwarder for some of these clients.
 
 mod bursts;
 mod client;
@@ -26,6 +27,7 @@ mod http;
 mod incidents;
 mod jobs;
 mod life;
+mod local_socket;
 mod machine;
 mod migrations;
 mod naming;

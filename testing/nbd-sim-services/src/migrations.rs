@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use nbd_client::Address;
 use nbd_model::FormatLevel;
 use nbd_model::writer::WriterMode;
 use rand::RngExt as _;
@@ -17,9 +18,10 @@ use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
 use self::hypervisor::PATIENCE;
-pub(crate) use self::hypervisor::{Admission, Hypervisor};
+pub(crate) use self::hypervisor::{Admission, Hypervisor, direct};
 use crate::client::name_in_shard;
 use crate::http::Api;
+use crate::local_socket;
 use crate::records::Records;
 
 /// Migrations of one machine. With so few, the queue of writers is never full.
@@ -36,6 +38,11 @@ pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Resul
         api.call("POST", "/volumes", json!({"name": volume, "size": 1 << 20})).await?;
         let mut servers = Vec::from_iter(scenario.balancer_machines());
         servers.extend(scenario.nodes_of(shard));
+        let servers = if rng.random_ratio(1, 3) {
+            vec![local_socket::start(servers)?]
+        } else {
+            direct(servers)
+        };
         let machine = VirtualMachine {
             records: &records,
             api,
@@ -68,7 +75,7 @@ struct VirtualMachine<'a> {
     records: &'a Records,
     api: Api,
     volume: String,
-    servers: Vec<usize>,
+    servers: Vec<Address>,
     /// The host on which the machine runs.
     host: Hypervisor,
     /// The hosts that the machine has left since its last write.

@@ -29,6 +29,7 @@ impl Plant {
                 Fault::OF_GROUPS,
                 Fault::OF_LOCAL_READS,
                 Fault::OF_JOBS,
+                Fault::OF_SOCKET,
                 &[("brake-counts-disks", Fault::BrakeCountsDisks)],
                 &[("late-votes-ignored", Fault::LateVotesIgnored)],
             ];

@@ -313,6 +313,7 @@ impl Scenario {
     pub(crate) fn is_quiet(&self) -> bool {
         matches!(self.faults[..], [Fault::ForkedHistory | Fault::DiscardedLog | Fault::CutOffHosts])
             || matches!(self.faults[..], [Fault::LocalReads | Fault::ReadsInResync])
+            || self.faults == [Fault::LostForwarderLink]
             || self.splits && self.profile == Profile::Incident
     }
 

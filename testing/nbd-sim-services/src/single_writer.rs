@@ -1,4 +1,5 @@
-//! A single writer on the machine of a node. It reads often enough to keep a read lease.
+//! A single writer on the machine of a node, or behind a local socket. It reads often enough to
+//! keep a read lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, VOLUME_SECTORS, attach, is_expected_error};
 use crate::http::Api;
+use crate::local_socket;
 use crate::migrations::await_level;
 use crate::records::Records;
 
@@ -32,14 +34,21 @@ pub(crate) enum Requests {
 /// Works through random nodes until the work ends.
 pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Result<()> {
     create_volume(Arc::clone(&records)).await?;
+    let servers = rng.random::<bool>().then(|| 1..=records.scenario.servers());
+    let socket = servers.map(local_socket::start).transpose()?;
     while !records.work_ended.is_cancelled() {
         let nodes = 1..=records.scenario.nodes;
-        let (_, connection) = attach(nodes, EXPORT, Duration::from_secs(2), &mut rng).await?;
+        let connection = match &socket {
+            Some(socket) => local_socket::open(socket, EXPORT).await?,
+            None => attach(nodes, EXPORT, Duration::from_secs(2), &mut rng).await?.1,
+        };
         let [reads, all] = [Requests::Reads, Requests::All].map(|requests| {
             let (stop, rng) = (records.work_ended.clone(), StdRng::from_rng(&mut rng));
             send(Arc::clone(&records), connection.clone(), requests, stop, rng)
         });
         tokio::try_join!(reads, all)?;
+        let is_expected = socket.is_none() || records.work_ended.is_cancelled();
+        ensure!(is_expected, "the local socket has disconnected the single writer");
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::STEP_MAX;
 use crate::http::Api;
-use crate::migrations::{Admission, Hypervisor, await_level};
+use crate::migrations::{Admission, Hypervisor, await_level, direct};
 use crate::network::{NBD, endpoint};
 use crate::world::World;
 
@@ -68,7 +68,7 @@ impl World {
     pub(crate) fn cut_off_migration(&mut self, balancer: usize) -> anyhow::Result<()> {
         let (api, records) = (Api::new(&self.scenario), Arc::clone(&self.records));
         let [mut source, mut lost, mut target] = [balancer, balancer, self.damaged_node]
-            .map(|server| Hypervisor::new(VOLUME, vec![server], &mut self.fault_rng));
+            .map(|server| Hypervisor::new(VOLUME, direct([server]), &mut self.fault_rng));
         let (mut source, lost) = self.perform(STEP_MAX, "two hosts must attach", async move {
             await_level(&records).await?;
             api.call("POST", "/volumes", json!({"name": VOLUME, "size": 1 << 20})).await?;

@@ -39,13 +39,18 @@ pub(crate) enum Admission {
 pub(crate) struct Hypervisor {
     pub(crate) id: WriterId,
     volume: String,
-    servers: Vec<usize>,
+    pub(crate) servers: Vec<Address>,
     connection: Option<Connection>,
     rng: StdRng,
 }
 
+/// The NBD ports of these machines.
+pub(crate) fn direct(machines: impl IntoIterator<Item = usize>) -> Vec<Address> {
+    machines.into_iter().map(|it| Address::Tcp(endpoint(it, NBD).to_string())).collect()
+}
+
 impl Hypervisor {
-    pub(crate) fn new(volume: &str, servers: Vec<usize>, rng: &mut StdRng) -> Self {
+    pub(crate) fn new(volume: &str, servers: Vec<Address>, rng: &mut StdRng) -> Self {
         let id = WriterId::new(rng.random::<u128>() | 1).expect("an odd number is not 0");
         let rng = StdRng::from_rng(rng);
         Self { id, volume: volume.to_owned(), servers, connection: None, rng }
@@ -64,10 +69,9 @@ impl Hypervisor {
         let options = Options { connect_timeout: PATIENCE, stall_timeout, ..Options::default() };
         loop {
             sleep(Duration::from_millis(self.rng.random_range(1..20))).await;
-            let server = self.servers[self.rng.random_range(0..self.servers.len())];
-            let address = Address::Tcp(endpoint(server, NBD).to_string());
-            let result = Connection::open(&address, &export.parse()?, &options).await;
-            info!(export, server, error = ?result.as_ref().err(), "attempt to attach ended");
+            let server = &self.servers[self.rng.random_range(0..self.servers.len())];
+            let result = Connection::open(server, &export.parse()?, &options).await;
+            info!(export, %server, error = ?result.as_ref().err(), "attempt to attach ended");
             match result {
                 Ok(connection) => {
                     // The old connection closes only now, because it would release the volume.

@@ -36,10 +36,12 @@ macro_rules! cases {
 cases! {
     abandoned_relay_delivers: ("outage", "cut-off-balancer"), 1, "not linearizable";
     attach_timeout_fixed: ("incident", "slow-election"), 5, "slow disks must serve";
+    attaches_after_fence: ("incident", "lost-forwarder-link"), 1, "continues after a fence";
     bad_sector_is_fatal: ("damage", "bad-sector"), 29, "input/output error";
     copies_forgotten: ("life", "old-majority"), 1, "health says ok, but";
     dead_learners_kept: ("incident", "many-new-disks"), 1, "must join with its new disk";
     delete_by_map: ("incident", "unconfirmed-removal"), 1, "without a confirmed removal";
+    disconnects_old_connection: ("incident", "lost-forwarder-link"), 1, "has lost its volume";
     divergence_unnoticed: ("incident", "forked-history"), 1, "must be named";
     exit_without_turn: ("incident", "two-isolated-nodes"), 1, "exited together";
     failover_waits_for_resolver: ("outage", "lost-resolver"), 8, "has a healthy majority";
@@ -51,6 +53,7 @@ cases! {
     follower_behind: ("incident", "local-reads"), 1, "not linearizable";
     format_early: ("upgrade", "downgrade"), 1, "locked out before";
     founders_form_again: ("incident", "removed-founders"), 1, "formed shard 0 again";
+    half_reply: ("incident", "lost-forwarder-link"), 1, "broken reply";
     held_volume_deleted: ("incident", "second-instance"), 1, "was deleted";
     hold_stays: ("groups", "reset"), 1, "a hold must end";
     hung_disk_kept: ("life", "dying-disk"), 1, "must heal";
@@ -82,12 +85,14 @@ cases! {
     removed_replica_strands_clients: ("outage", "removed-node"), 1, "the work did not end";
     repair_storm: ("incident", "bad-orders"), 1, "replaces the live node";
     replaced_node_counted: ("life", "two-deaths"), 1, "must heal";
+    resends_for_gone_client: ("incident", "lost-forwarder-link"), 1, "the last write was 2";
     restore_repeated: ("jobs", "kill"), 1, "has replaced later writes";
     resync_frees_last: ("incident", "reused-space"), 1, "must catch up";
     resync_past_split: ("incident", "missed-split"), 1, "may pass the split";
     resync_serves: ("incident", "reads-in-resync"), 1, "during its resync";
     sessions_survive_loss: ("incident", "discarded-log"), 1, "on older data";
     shards_share_memory: ("outage", "lost-majority"), 3, "has a healthy majority";
+    shared_writer_resent: ("incident", "lost-forwarder-link"), 1, "has continued";
     short_accept_queue: ("incident", "crowd"), 1, "must be attached";
     spliced_clients_kept: ("incident", "lost-successor"), 1, "disconnected client";
     split_loses_vote: ("life", "split-in-outage"), 1, "must serve";
@@ -167,6 +172,7 @@ fn every_planted_fault_has_a_case() {
             .chain(Fault::OF_HEALING)
             .chain(Fault::OF_LOCAL_READS)
             .chain(Fault::OF_JOBS)
+            .chain(Fault::OF_SOCKET)
             .chain(Fault::OF_WAITING_CONNECTIONS)
             .map(|(name, _)| *name),
     );
