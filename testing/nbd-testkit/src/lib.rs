@@ -8,6 +8,7 @@
 //!   [`Cluster::balancer`] adds an `nbd-lb`, and [`Cluster::control`] adds an `nbd-control`.
 //! - [`ServerProcess`]: any process of a cluster. [`StartedProcess`]: a process that chooses its
 //!   own ports. Both are killed when dropped.
+//! - [`LocalSocket`]: an `nbd-socket` in front of a server.
 //! - [`Network`]: proxies between the nodes, which cut, hold or delay traffic in either direction.
 //! - [`load`]: concurrent clients that verify every reply. [`history`]: a linearizability checker.
 //! - [`NbdClient`]: an NBD client built on `nbd-proto`, with pipelining, TLS and raw socket
@@ -42,6 +43,7 @@ mod data;
 mod ext4;
 mod health;
 mod layout;
+mod local_socket;
 mod network;
 mod node;
 mod ports;
@@ -72,6 +74,7 @@ pub use self::data::{is_zero, noise};
 pub use self::ext4::Ext4Image;
 pub use self::health::{Health, ShardDigest, ShardHealth};
 pub use self::layout::{Layout, ShardLayout, name_in_shard};
+pub use self::local_socket::LocalSocket;
 pub use self::network::{Fault, Network};
 pub use self::node::{NodeProcess, NodeSetup};
 pub use self::ports::{Ports, ReleasePorts, free_port, free_ports_at};

@@ -11,6 +11,7 @@ mod nbdinfo;
 mod old_clients;
 mod qemu;
 mod restart;
+mod socket;
 mod telemetry;
 mod virtual_machine;
 

@@ -1,13 +1,14 @@
 //! fio's nbd engine, which verifies what it wrote.
 
-use nbd_testkit::{Cluster, require_tools};
+use nbd_testkit::require_tools;
 
-use super::{Front, for_each_front};
+use super::socket::for_each_front_and_socket;
+use super::{Exports, Start};
 use crate::support::MIB;
 use crate::support::command::tool;
 use crate::support::map::json;
 
-for_each_front! {
+for_each_front_and_socket! {
     random_writes_verify,
     random_writes_of_any_size_and_offset_verify,
     writes_verify_while_others_are_in_flight,
@@ -26,7 +27,7 @@ pub(crate) struct FioBytes {
 
 /// Runs fio on `volume` at queue depth 16, with a checksum in every block. Panics on an I/O or
 /// verification error.
-pub(crate) fn fio(cluster: &Cluster, volume: &str, arguments: &[&str]) -> FioBytes {
+pub(crate) fn fio(cluster: &impl Exports, volume: &str, arguments: &[&str]) -> FioBytes {
     let common = [
         "--name=verify",
         "--ioengine=nbd",
@@ -37,7 +38,7 @@ pub(crate) fn fio(cluster: &Cluster, volume: &str, arguments: &[&str]) -> FioByt
         "--group_reporting",
         "--output-format=json",
     ];
-    let uri = format!("--uri={}", cluster.front().uri(volume));
+    let uri = format!("--uri={}", cluster.uri(volume));
     let fio = tool("fio").directory(cluster.directory()).args(common).arg(uri);
     let output = fio.args(arguments).run();
     // Skip any warnings before the JSON.
@@ -48,24 +49,24 @@ pub(crate) fn fio(cluster: &Cluster, volume: &str, arguments: &[&str]) -> FioByt
     FioBytes { written: bytes("write"), read: bytes("read"), trimmed: bytes("trim") }
 }
 
-fn random_writes_verify(front: Front) {
+fn random_writes_verify(front: impl Start) {
     require_tools!["fio"];
-    let cluster = front.cluster("64MiB");
+    let cluster = front.exports("64MiB");
     let bytes = fio(&cluster, "volume", &["--rw=randwrite", "--bs=4k", "--size=16m"]);
     assert_eq!(bytes, FioBytes { written: 16 * MIB, read: 16 * MIB, trimmed: 0 });
 }
 
-fn random_writes_of_any_size_and_offset_verify(front: Front) {
+fn random_writes_of_any_size_and_offset_verify(front: impl Start) {
     require_tools!["fio"];
-    let cluster = front.cluster("64MiB");
+    let cluster = front.exports("64MiB");
     let arguments = ["--rw=randwrite", "--bsrange=512-64k", "--blockalign=512", "--size=32m"];
     let bytes = fio(&cluster, "volume", &arguments);
     assert_eq!(bytes, FioBytes { written: 32 * MIB, read: 32 * MIB, trimmed: 0 });
 }
 
-fn writes_verify_while_others_are_in_flight(front: Front) {
+fn writes_verify_while_others_are_in_flight(front: impl Start) {
     require_tools!["fio"];
-    let cluster = front.cluster("64MiB");
+    let cluster = front.exports("64MiB");
     let arguments =
         ["--rw=randwrite", "--bsrange=512-64k", "--blockalign=512", "--verify_backlog=32"];
     let bytes = fio(&cluster, "volume", &[&arguments[..], &["--size=32m"]].concat());
@@ -73,9 +74,9 @@ fn writes_verify_while_others_are_in_flight(front: Front) {
     assert!(bytes.read >= 31 * MIB, "{bytes:?}");
 }
 
-fn blocks_written_over_and_over_verify(front: Front) {
+fn blocks_written_over_and_over_verify(front: impl Start) {
     require_tools!["fio"];
-    let cluster = front.cluster("64MiB");
+    let cluster = front.exports("64MiB");
     // fio must serialize overlapping writes, or it cannot know which one wins.
     let arguments = ["--rw=randwrite", "--bs=4k", "--norandommap", "--serialize_overlap=1"];
     let bytes =
@@ -84,9 +85,9 @@ fn blocks_written_over_and_over_verify(front: Front) {
     assert!(bytes.read > MIB, "{bytes:?}");
 }
 
-fn blocks_trimmed_and_written_again_verify(front: Front) {
+fn blocks_trimmed_and_written_again_verify(front: impl Start) {
     require_tools!["fio"];
-    let cluster = front.cluster("64MiB");
+    let cluster = front.exports("64MiB");
     let arguments = ["--rw=randtrimwrite", "--bs=4k", "--serialize_overlap=1", "--size=8m"];
     let bytes = fio(&cluster, "volume", &arguments);
     assert_eq!(bytes, FioBytes { written: 8 * MIB, read: 8 * MIB, trimmed: 8 * MIB });

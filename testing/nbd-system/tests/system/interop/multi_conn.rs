@@ -3,12 +3,13 @@
 use nbd_testkit::{NbdClient, require_tools};
 
 use super::fio::{FioBytes, fio};
-use super::{Front, for_each_front};
+use super::socket::for_each_front_and_socket;
+use super::{Exports as _, Start};
 use crate::support::command::tool;
 use crate::support::content::{assert_same_file, noise, scattered_image};
 use crate::support::{KIB, MIB};
 
-for_each_front! {
+for_each_front_and_socket! {
     multi_conn_is_advertised,
     four_connections_copy_what_one_reads_back,
     four_connections_read_back_what_one_copied,
@@ -16,17 +17,17 @@ for_each_front! {
     a_write_is_immediately_visible_on_other_connections,
 }
 
-fn multi_conn_is_advertised(front: Front) {
+fn multi_conn_is_advertised(front: impl Start) {
     require_tools!["nbdinfo"];
-    let cluster = front.cluster("1MiB");
+    let cluster = front.exports("1MiB");
     // The exit status carries the result.
-    tool("nbdinfo").args(["--can", "multi-conn", &cluster.front().uri("volume")]).run();
+    tool("nbdinfo").args(["--can", "multi-conn", &cluster.uri("volume")]).run();
 }
 
-fn four_connections_copy_what_one_reads_back(front: Front) {
+fn four_connections_copy_what_one_reads_back(front: impl Start) {
     require_tools!["nbdcopy"];
-    let cluster = front.cluster("32MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("32MiB");
+    let uri = cluster.uri("volume");
     let image = cluster.directory().join("image");
     scattered_image(&image, 32 * MIB);
     let copy = tool("nbdcopy").args(["--connections=4", "--threads=4", "--request-size=65536"]);
@@ -36,10 +37,10 @@ fn four_connections_copy_what_one_reads_back(front: Front) {
     assert_same_file(&back, &image);
 }
 
-fn four_connections_read_back_what_one_copied(front: Front) {
+fn four_connections_read_back_what_one_copied(front: impl Start) {
     require_tools!["nbdcopy"];
-    let cluster = front.cluster("32MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("32MiB");
+    let uri = cluster.uri("volume");
     let image = cluster.directory().join("image");
     scattered_image(&image, 32 * MIB);
     tool("nbdcopy").arg("--connections=1").arg(&image).arg(&uri).run();
@@ -49,9 +50,9 @@ fn four_connections_read_back_what_one_copied(front: Front) {
     assert_same_file(&back, &image);
 }
 
-fn writes_on_four_connections_verify_on_four_others(front: Front) {
+fn writes_on_four_connections_verify_on_four_others(front: impl Start) {
     require_tools!["fio"];
-    let cluster = front.cluster("64MiB");
+    let cluster = front.exports("64MiB");
     let arguments =
         ["--rw=randwrite", "--bs=4k", "--numjobs=4", "--size=4m", "--offset_increment=4m"];
     let bytes = fio(&cluster, "volume", &[&arguments[..], &["--do_verify=0"]].concat());
@@ -60,9 +61,9 @@ fn writes_on_four_connections_verify_on_four_others(front: Front) {
     assert_eq!(bytes.read, 16 * MIB);
 }
 
-fn a_write_is_immediately_visible_on_other_connections(front: Front) {
-    let cluster = front.cluster("8MiB");
-    let connect = |_| cluster.front().connect("volume").unwrap();
+fn a_write_is_immediately_visible_on_other_connections(front: impl Start) {
+    let cluster = front.exports("8MiB");
+    let connect = |_| cluster.connect("volume").unwrap();
     let mut clients: Vec<NbdClient> = (0..4).map(connect).collect();
     for round in 0..200_u64 {
         let offset = round * 7777 % (4 * MIB);

@@ -4,13 +4,14 @@ use std::os::unix::fs::MetadataExt as _;
 
 use nbd_testkit::require_tools;
 
-use super::{Exports as _, Start, for_each_front};
+use super::socket::for_each_front_and_socket;
+use super::{Exports as _, Start};
 use crate::support::MIB;
 use crate::support::command::tool;
 use crate::support::content::{assert_same_file, ext4_image, scattered_image};
 use crate::support::map::{assert_same_map, nbdinfo_map, sparsest_map};
 
-for_each_front! {
+for_each_front_and_socket! {
     an_image_round_trips,
     an_image_round_trips_one_request_at_a_time,
     an_image_round_trips_without_libnbds_threads,

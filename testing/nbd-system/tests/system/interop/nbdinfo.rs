@@ -3,12 +3,13 @@
 use nbd_testkit::require_tools;
 use serde_json::json;
 
-use super::{Front, for_each_front};
+use super::socket::for_each_front_and_socket;
+use super::{Exports as _, Start};
 use crate::support::command::tool;
 use crate::support::map::{ExtentKind, assert_same_map, json, map_of, nbdinfo_map};
 use crate::support::{KIB, MIB};
 
-for_each_front! {
+for_each_front_and_socket! {
     an_export_shows_its_size_capabilities_and_block_sizes,
     the_protocol_is_fixed_newstyle_with_structured_replies,
     the_text_output_shows_the_export_properties,
@@ -19,10 +20,10 @@ for_each_front! {
     a_sparse_terabyte_is_mapped_quickly,
 }
 
-fn an_export_shows_its_size_capabilities_and_block_sizes(front: Front) {
+fn an_export_shows_its_size_capabilities_and_block_sizes(front: impl Start) {
     require_tools!["nbdinfo"];
-    let cluster = front.cluster("64MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("64MiB");
+    let uri = cluster.uri("volume");
     let export = &json(&tool("nbdinfo").args(["--json", &uri]).run())["exports"][0];
     let expected = json!({
         "export-name": "volume",
@@ -48,18 +49,18 @@ fn an_export_shows_its_size_capabilities_and_block_sizes(front: Front) {
     assert_eq!(*export, expected);
 }
 
-fn the_protocol_is_fixed_newstyle_with_structured_replies(front: Front) {
+fn the_protocol_is_fixed_newstyle_with_structured_replies(front: impl Start) {
     require_tools!["nbdinfo"];
-    let cluster = front.cluster("64MiB");
-    let server = json(&tool("nbdinfo").args(["--json", &cluster.front().uri("volume")]).run());
+    let cluster = front.exports("64MiB");
+    let server = json(&tool("nbdinfo").args(["--json", &cluster.uri("volume")]).run());
     let seen = [&server["protocol"], &server["TLS"], &server["structured"]];
     assert_eq!(seen, [&json!("newstyle-fixed"), &json!(false), &json!(true)]);
 }
 
-fn the_text_output_shows_the_export_properties(front: Front) {
+fn the_text_output_shows_the_export_properties(front: impl Start) {
     require_tools!["nbdinfo"];
-    let cluster = front.cluster("64MiB");
-    let page = tool("nbdinfo").arg(cluster.front().uri("volume")).run();
+    let cluster = front.exports("64MiB");
+    let page = tool("nbdinfo").arg(cluster.uri("volume")).run();
     for line in [
         "export=\"volume\":",
         "export-size: 67108864 (64M)",
@@ -71,14 +72,14 @@ fn the_text_output_shows_the_export_properties(front: Front) {
     }
 }
 
-fn the_list_names_all_volumes_in_order(front: Front) {
+fn the_list_names_all_volumes_in_order(front: impl Start) {
     require_tools!["nbdinfo"];
-    let cluster = front.cluster("1MiB");
-    assert_eq!(list(&cluster.front().uri("")), [""; 0]);
+    let cluster = front.exports("1MiB");
+    assert_eq!(list(&cluster.uri("")), [""; 0]);
     for name in ["zebra", "ant", "default", "lion.2", "lion"] {
-        cluster.front().connect(name).unwrap();
+        cluster.connect(name).unwrap();
     }
-    assert_eq!(list(&cluster.front().uri("")), ["ant", "default", "lion", "lion.2", "zebra"]);
+    assert_eq!(list(&cluster.uri("")), ["ant", "default", "lion", "lion.2", "zebra"]);
 }
 
 fn list(uri: &str) -> Vec<String> {
@@ -87,19 +88,19 @@ fn list(uri: &str) -> Vec<String> {
     exports.map(|export| export["export-name"].as_str().expect("a name").to_owned()).collect()
 }
 
-fn the_empty_name_is_the_default_volume(front: Front) {
+fn the_empty_name_is_the_default_volume(front: impl Start) {
     require_tools!["nbdinfo"];
-    let cluster = front.cluster("1MiB");
-    cluster.front().connect("default").unwrap().write(0, b"here").unwrap();
+    let cluster = front.exports("1MiB");
+    cluster.connect("default").unwrap().write(0, b"here").unwrap();
     let expected = map_of(&[(4 * KIB, ExtentKind::Data), (MIB - 4 * KIB, ExtentKind::Hole)]);
-    assert_same_map(&nbdinfo_map(&cluster.front().uri("")), &expected);
+    assert_same_map(&nbdinfo_map(&cluster.uri("")), &expected);
 }
 
-fn the_map_is_exact_to_the_block(front: Front) {
+fn the_map_is_exact_to_the_block(front: impl Start) {
     require_tools!["nbdinfo"];
-    let cluster = front.cluster("64MiB");
-    let uri = cluster.front().uri("volume");
-    let mut client = cluster.front().connect("volume").unwrap();
+    let cluster = front.exports("64MiB");
+    let uri = cluster.uri("volume");
+    let mut client = cluster.connect("volume").unwrap();
     assert_same_map(&nbdinfo_map(&uri), &map_of(&[(64 * MIB, ExtentKind::Hole)]));
 
     // Write a block, the last block of a chunk, one byte, and a range across a chunk boundary.
@@ -121,10 +122,10 @@ fn the_map_is_exact_to_the_block(front: Front) {
     assert_same_map(&nbdinfo_map(&uri), &expected);
 }
 
-fn the_map_distinguishes_holes_zeroes_and_data(front: Front) {
+fn the_map_distinguishes_holes_zeroes_and_data(front: impl Start) {
     require_tools!["nbdinfo"];
-    let cluster = front.cluster("4MiB");
-    let mut client = cluster.front().connect("volume").unwrap();
+    let cluster = front.exports("4MiB");
+    let mut client = cluster.connect("volume").unwrap();
     client.write(0, &vec![1; 512 << 10]).unwrap();
     // Partly covered blocks stay data.
     client.trim(5 * KIB, 12 * KIB).unwrap();
@@ -144,14 +145,14 @@ fn the_map_distinguishes_holes_zeroes_and_data(front: Front) {
         (MIB, ExtentKind::Zero),
         (MIB, ExtentKind::Hole),
     ]);
-    assert_same_map(&nbdinfo_map(&cluster.front().uri("volume")), &expected);
+    assert_same_map(&nbdinfo_map(&cluster.uri("volume")), &expected);
 }
 
-fn a_sparse_terabyte_is_mapped_quickly(front: Front) {
+fn a_sparse_terabyte_is_mapped_quickly(front: impl Start) {
     require_tools!["nbdinfo"];
-    let cluster = front.cluster("1TiB");
+    let cluster = front.exports("1TiB");
     let tib = 1024 * 1024 * MIB;
-    let mut client = cluster.front().connect("volume").unwrap();
+    let mut client = cluster.connect("volume").unwrap();
     client.write(tib / 2, &[1; 4096]).unwrap();
     client.write(tib - 1, &[1]).unwrap();
     let expected = map_of(&[
@@ -160,5 +161,5 @@ fn a_sparse_terabyte_is_mapped_quickly(front: Front) {
         (tib / 2 - 8 * KIB, ExtentKind::Hole),
         (4 * KIB, ExtentKind::Data),
     ]);
-    assert_same_map(&nbdinfo_map(&cluster.front().uri("volume")), &expected);
+    assert_same_map(&nbdinfo_map(&cluster.uri("volume")), &expected);
 }

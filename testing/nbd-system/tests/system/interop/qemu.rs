@@ -2,7 +2,8 @@
 
 use nbd_testkit::require_tools;
 
-use super::{Front, for_each_front};
+use super::socket::for_each_front_and_socket;
+use super::{Exports as _, Start};
 use crate::support::command::{ToolOutput, tool};
 use crate::support::content::{assert_same_file, ext4_image, scattered_image};
 use crate::support::map::{
@@ -10,7 +11,7 @@ use crate::support::map::{
 };
 use crate::support::{KIB, MIB};
 
-for_each_front! {
+for_each_front_and_socket! {
     a_raw_image_is_converted_in_with_its_holes,
     a_raw_image_is_converted_in_out_of_order,
     a_qcow2_image_is_converted_in,
@@ -29,10 +30,10 @@ fn assert_identical(format: &str, image: &std::path::Path, uri: &str) {
     assert_eq!(compare.arg(image).arg(uri).run().trim(), "Images are identical.");
 }
 
-fn a_raw_image_is_converted_in_with_its_holes(front: Front) {
+fn a_raw_image_is_converted_in_with_its_holes(front: impl Start) {
     require_tools!["qemu-img"];
-    let cluster = front.cluster("32MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("32MiB");
+    let uri = cluster.uri("volume");
     let image = cluster.directory().join("image");
     scattered_image(&image, 32 * MIB);
     let convert = tool("qemu-img").args(["convert", "-n", "-f", "raw", "-O", "raw"]);
@@ -41,10 +42,10 @@ fn a_raw_image_is_converted_in_with_its_holes(front: Front) {
     assert_same_map(&qemu_map(&uri), &sparsest_map(&image));
 }
 
-fn a_raw_image_is_converted_in_out_of_order(front: Front) {
+fn a_raw_image_is_converted_in_out_of_order(front: impl Start) {
     require_tools!["qemu-img"];
-    let cluster = front.cluster("32MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("32MiB");
+    let uri = cluster.uri("volume");
     let image = cluster.directory().join("image");
     scattered_image(&image, 32 * MIB);
     let convert =
@@ -54,10 +55,10 @@ fn a_raw_image_is_converted_in_out_of_order(front: Front) {
     assert_same_map(&qemu_map(&uri), &sparsest_map(&image));
 }
 
-fn a_qcow2_image_is_converted_in(front: Front) {
+fn a_qcow2_image_is_converted_in(front: impl Start) {
     require_tools!["qemu-img", "mke2fs", "e2fsck"];
-    let cluster = front.cluster("64MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("64MiB");
+    let uri = cluster.uri("volume");
     let image = ext4_image(cluster.directory(), 64 * MIB);
     let qcow2 = cluster.directory().join("qcow2");
     let convert = tool("qemu-img").args(["convert", "-f", "raw", "-O", "qcow2"]);
@@ -69,10 +70,10 @@ fn a_qcow2_image_is_converted_in(front: Front) {
     assert_same_map(&qemu_map(&uri), &sparsest_map(image.path()));
 }
 
-fn a_volume_is_converted_out_to_raw_and_qcow2(front: Front) {
+fn a_volume_is_converted_out_to_raw_and_qcow2(front: impl Start) {
     require_tools!["qemu-img", "mke2fs", "e2fsck"];
-    let cluster = front.cluster("64MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("64MiB");
+    let uri = cluster.uri("volume");
     let image = ext4_image(cluster.directory(), 64 * MIB);
     let convert = tool("qemu-img").args(["convert", "-n", "-f", "raw", "-O", "raw"]);
     convert.arg(image.path()).arg(&uri).run();
@@ -100,10 +101,10 @@ fn assert_qemu_io_succeeds(uri: &str, commands: &[&str]) {
     assert!(!outcome.stdout.contains("failed"), "{outcome}");
 }
 
-fn patterns_read_back_at_any_offset(front: Front) {
+fn patterns_read_back_at_any_offset(front: impl Start) {
     require_tools!["qemu-io"];
-    let cluster = front.cluster("64MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("64MiB");
+    let uri = cluster.uri("volume");
     let write = [
         "write -P 0x11 0 4k",
         "write -P 0x22 4k 1M",
@@ -131,18 +132,18 @@ fn patterns_read_back_at_any_offset(front: Front) {
     assert_qemu_io_succeeds(&uri, &read);
 }
 
-fn a_wrong_pattern_is_detected(front: Front) {
+fn a_wrong_pattern_is_detected(front: impl Start) {
     require_tools!["qemu-io"];
-    let cluster = front.cluster("1MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("1MiB");
+    let uri = cluster.uri("volume");
     let outcome = qemu_io(&uri, &["write -P 1 0 8k", "read -P 2 0 8k"]);
     assert!(!outcome.status.success(), "{outcome}");
 }
 
-fn zeroes_and_discards_read_as_zero_and_show_in_the_map(front: Front) {
+fn zeroes_and_discards_read_as_zero_and_show_in_the_map(front: impl Start) {
     require_tools!["qemu-io", "nbdinfo"];
-    let cluster = front.cluster("8MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("8MiB");
+    let uri = cluster.uri("volume");
     let commands = [
         "write -P 1 0 8M",
         "write -z 1M 1M",
@@ -174,10 +175,10 @@ fn zeroes_and_discards_read_as_zero_and_show_in_the_map(front: Front) {
     assert_same_map(&nbdinfo_map(&uri), &expected);
 }
 
-fn concurrent_requests_all_succeed(front: Front) {
+fn concurrent_requests_all_succeed(front: impl Start) {
     require_tools!["qemu-io"];
-    let cluster = front.cluster("64MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("64MiB");
+    let uri = cluster.uri("volume");
     let offset = |n: u64| n * (MIB + 4 * KIB + 512);
     let write = (1..50).map(|n| format!("aio_write -P {n} {} 70000", offset(n)));
     let read = (1..50).map(|n| format!("aio_read -P {n} {} 70000", offset(n)));
@@ -187,18 +188,18 @@ fn concurrent_requests_all_succeed(front: Front) {
     assert_qemu_io_succeeds(&uri, &commands);
 }
 
-fn fua_and_flushed_writes_are_visible_to_the_next_process(front: Front) {
+fn fua_and_flushed_writes_are_visible_to_the_next_process(front: impl Start) {
     require_tools!["qemu-io"];
-    let cluster = front.cluster("8MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("8MiB");
+    let uri = cluster.uri("volume");
     // -f: with FUA.
     assert_qemu_io_succeeds(&uri, &["write -f -P 9 1000 5000", "write -P 8 1M 64k", "flush"]);
     assert_qemu_io_succeeds(&uri, &["read -P 9 1000 5000", "read -P 8 1M 64k"]);
 }
 
-fn a_request_of_32_mib_is_carried_out(front: Front) {
+fn a_request_of_32_mib_is_carried_out(front: impl Start) {
     require_tools!["qemu-io"];
-    let cluster = front.cluster("64MiB");
-    let uri = cluster.front().uri("volume");
+    let cluster = front.exports("64MiB");
+    let uri = cluster.uri("volume");
     assert_qemu_io_succeeds(&uri, &["write -P 5 1M 32M", "read -P 5 1M 32M", "read -P 0 33M 31M"]);
 }

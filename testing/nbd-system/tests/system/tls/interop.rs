@@ -21,16 +21,16 @@ impl Start for Tls {
 }
 
 /// A load balancer that requires TLS, in front of one node.
-struct TlsCluster {
-    balancer: ServerProcess,
+pub(crate) struct TlsCluster {
+    pub(crate) balancer: ServerProcess,
     nodes: Cluster,
     ca: TestCa,
     /// The TLS directory of a valid client.
-    client: PathBuf,
+    pub(crate) client: PathBuf,
 }
 
 /// Starts a cluster with volumes of `size`.
-fn cluster(size: &str) -> TlsCluster {
+pub(crate) fn cluster(size: &str) -> TlsCluster {
     let ca = TestCa::new("test", &[], Policy { nodes: Mode::Off, ..Policy::default() });
     let nodes = Cluster::builder().default_size(size).start();
     let balancer = nodes.balancer_with(&[&format!("--tls={}", ca.balancer().display())]);
