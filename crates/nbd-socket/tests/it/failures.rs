@@ -7,7 +7,7 @@ use nbd_client::{Address, Connection, Options};
 use nbd_planted::Fault;
 use nbd_proto::ReplyStyle;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::support::{Flow, ID, Proxy, Site, Socket, address_of, check, wait_until};
 
@@ -124,6 +124,26 @@ async fn the_writes_of_a_killed_client_never_replace_those_of_its_successor() {
         new.read().await == Some(2)
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_client_that_is_killed_at_its_memory_limit_leaves_no_write_behind() {
+    let site = Site::start();
+    let ((socket, proxy), (elsewhere, _other)) = (site.socket().await, site.socket().await);
+    let (mut old, data) = (socket.attach(&format!("v@single:{ID}")).await, vec![1; 32 << 20]);
+    proxy.requests.send_replace(Flow::Held);
+    for _ in 0..2 {
+        old.begin_write(0, &data).await.unwrap();
+    }
+    assert!(timeout(Duration::from_millis(500), old.begin_write(0, &data)).await.is_err());
+    drop(old);
+    let mut new = elsewhere.attach(&format!("v@single:{ID},resume")).await;
+    new.write(2).await.unwrap();
+    // The bytes that were on their way now reach the server.
+    proxy.requests.send_replace(Flow::Open);
+    wait_until("the end of the old client", || !socket.forwarder.has_clients()).await;
+    sleep(Duration::from_millis(500)).await;
+    assert_eq!(new.read().await, Some(2));
 }
 
 #[tokio::test]
