@@ -15,7 +15,7 @@
 //! [`pgbench`] runs a database through a real kernel, and [`encryption`] encrypted claims.
 //! [`terabytes`] measures what must not grow with the stored data.
 //! [`groups`] checks the bounds of snapshot groups.
-//! [`migration`] checks the bounds of a live migration.
+//! [`migration`] checks the bounds of a live migration, and [`socket`] those of the local socket.
 //! [`network`] and [`catch_up`] put each node on its own host, in a network namespace.
 
 mod backup;
@@ -49,6 +49,7 @@ mod server;
 mod shares;
 mod side_by_side;
 mod snapshots;
+mod socket;
 mod spread;
 mod sweeper;
 mod system;
@@ -128,6 +129,8 @@ enum Measurement {
     Tracing(tracing::Args),
     /// Overhead of TLS: rates, memory and failover.
     Tls(tls::Args),
+    /// Rates through the local socket, against a client that uses TLS itself.
+    Socket(socket::Args),
     /// The cost of snapshots, clones and rollback, against their bounds.
     Snapshots(snapshots::Args),
     /// Pauses, comparisons, resyncs and starts with hundreds of GiB, and small writes.
@@ -154,6 +157,7 @@ impl Measurement {
             Self::Network(_)
                 | Self::CatchUp(_)
                 | Self::Failover(_)
+                | Self::Socket(_)
                 | Self::Tls(_)
                 | Self::Versus(_)
         )
@@ -190,6 +194,7 @@ fn main() -> Result<()> {
         Some(Measurement::Console(args)) => console::run(&args, &paths),
         Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
         Some(Measurement::Tls(args)) => tls::run(&args, &paths),
+        Some(Measurement::Socket(args)) => socket::run(&args, &paths),
         Some(Measurement::Snapshots(args)) => snapshots::run(&args, &paths),
         Some(Measurement::Terabytes(args)) => terabytes::run(&args, &paths),
         Some(Measurement::Groups(args)) => groups::run(&args, &paths),

@@ -63,6 +63,14 @@ impl Secured {
         Ok(Self { balancer, cluster, client, ca, encryption })
     }
 
+    /// Lets the load balancer listen for the clients of its machine, as after `nbdctl init`.
+    pub(crate) fn on_machine(mut self) -> Self {
+        self.balancer.kill_9();
+        self.balancer.set_environment("NBD_SETUP_MACHINE", "bench");
+        self.balancer.start();
+        self
+    }
+
     pub(crate) const fn name(&self) -> &'static str {
         match self.encryption {
             Encryption::None => "plain",

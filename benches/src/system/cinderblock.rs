@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use nbd_testkit::{Cluster, ServerProcess, TestCa};
+use nbd_testkit::{Cluster, LocalSocket, ServerProcess, TestCa};
 
 use super::{Client, Servers, System};
 use crate::Paths;
@@ -53,6 +53,7 @@ impl Attachment {
 }
 
 struct Services {
+    socket: Option<LocalSocket>,
     balancer: Option<ServerProcess>,
     cluster: Cluster,
     replicas: u8,
@@ -123,6 +124,18 @@ impl System {
         Ok(Self::new(name, name.to_owned(), Client::Fio(target), Box::new(services)))
     }
 
+    /// Attaches through a local socket, in front of the load balancer.
+    pub(crate) fn forwarded(name: &str, secured: Secured, paths: &Paths) -> Self {
+        let Secured { balancer, cluster, client, ca, .. } = secured;
+        let nbdctl = paths.replica.with_file_name("nbdctl");
+        let nbdctl = paths.nbdctl.as_ref().unwrap_or(&nbdctl);
+        let socket = LocalSocket::start(nbdctl, &balancer, client.as_deref());
+        let client = Client::Fio(Target::Nbd(socket.uri(EXPORT)));
+        let services =
+            Services { socket: Some(socket), _ca: ca, ..Services::new(cluster, Some(balancer)) };
+        Self::new(name, name.to_owned(), client, Box::new(services))
+    }
+
     /// Attaches to the leader with TLS. As with nbdkit, no process is between client and server.
     pub(crate) fn secured_leader(paths: &Paths) -> Result<Self> {
         let Secured { cluster, client, .. } = Secured::start(Encryption::All, paths)?;
@@ -138,7 +151,7 @@ impl System {
 impl Services {
     /// Three replicas that run all workloads.
     fn new(cluster: Cluster, balancer: Option<ServerProcess>) -> Self {
-        Self { balancer, cluster, replicas: 3, supports: |_| true, _ca: None }
+        Self { socket: None, balancer, cluster, replicas: 3, supports: |_| true, _ca: None }
     }
 
     fn nodes(&self) -> impl Iterator<Item = &ServerProcess> {
@@ -148,7 +161,8 @@ impl Services {
 
 impl Servers for Services {
     fn pids(&self) -> Vec<u32> {
-        self.nodes().chain(&self.balancer).map(ServerProcess::pid).collect()
+        let servers = self.nodes().chain(&self.balancer).map(ServerProcess::pid);
+        servers.chain(self.socket.iter().map(LocalSocket::pid)).collect()
     }
 
     fn quiet_time(&self) -> Duration {
