@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -92,7 +92,7 @@ impl Table {
 }
 
 /// Connects to a server, with timeouts for a vanished peer. The load balancer of this machine is
-/// reached over its Unix socket, if that lies beside the directory of `tls`, and answers.
+/// reached over its Unix socket, if that lies beside the directory of `tls`, and listens.
 ///
 /// # Errors
 /// The server cannot be reached over TCP either.
@@ -113,8 +113,13 @@ pub async fn connect(
 
 async fn connect_locally(address: SocketAddr, tls: &Path) -> Option<TcpStream> {
     own_address::is_own(own_address::reachable(address).ip()).then_some(())?;
-    let path = local::socket_path(&tls.with_file_name(nbd_ca::BALANCER), address.port());
-    let socket = UnixStream::connect(path).await.ok()?;
+    // Another address of this host may have the load balancer of another setup at the same port.
+    let [exact, any] = [address, (Ipv4Addr::UNSPECIFIED, address.port()).into()]
+        .map(|at| local::socket_path(&tls.with_file_name(nbd_ca::BALANCER), at));
+    let socket = match UnixStream::connect(exact).await {
+        Ok(socket) => socket,
+        Err(_) => UnixStream::connect(any).await.ok()?,
+    };
     // Another user could pass the handshake on to the real server, and then read the data.
     let is_trusted = socket.peer_cred().ok()?.uid() == tls.metadata().ok()?.uid();
     local::in_place_of_tcp(is_trusted.then_some(socket)?).ok()
@@ -155,6 +160,23 @@ mod tests {
             assert!(id.is_established(start));
             socket.shutdown(std::net::Shutdown::Both).unwrap();
             assert!(!id.is_established(Instant::now()));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_unix_socket_stands_only_for_the_addresses_of_its_load_balancer() {
+        let root = tempfile::tempdir().unwrap();
+        let [own, balancer] = [nbd_ca::ROOT, nbd_ca::BALANCER].map(|name| root.path().join(name));
+        [&own, &balancer].iter().for_each(|dir| std::fs::create_dir(dir).unwrap());
+        let _listeners = ["127.0.0.1:1", "[::]:2"].map(|address| {
+            let path = local::socket_path(&balancer, address.parse().unwrap());
+            tokio::net::UnixListener::bind(path).unwrap()
+        });
+        for (address, is_local) in
+            [("127.0.0.1:1", true), ("127.0.0.2:1", false), ("127.0.0.2:2", true)]
+        {
+            let socket = connect_locally(address.parse().unwrap(), &own).await;
+            assert_eq!(socket.is_some(), is_local, "{address}");
         }
     }
 

@@ -130,11 +130,11 @@ impl Serving {
         Some(successor)
     }
 
-    /// Replaces the socket of an earlier process. Clients use TCP whenever it does not answer.
+    /// Replaces the socket of an earlier process. Clients use TCP while nothing listens there.
     fn listen_locally(&self) -> Option<UnixListener> {
         // Operators copy other TLS directories, and some programs cannot copy a socket.
         let dir = self.tls.as_ref().filter(|_| restart::setup_machine().is_some())?.dir();
-        let listener = takeover::listen(&local::socket_path(dir, self.addresses[0].port()));
+        let listener = takeover::listen(&local::socket_path(dir, self.addresses[0]));
         listener.inspect_err(|error| info!(%error, "clients on this machine use TCP")).ok()
     }
 

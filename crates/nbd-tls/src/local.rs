@@ -5,6 +5,7 @@
 //! start of these bytes, so a client must trust the user that listens.
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
@@ -16,10 +17,12 @@ use tokio::net::{TcpStream, UnixStream};
 /// together with a record. No record begins with this byte.
 const PLAIN_FOLLOWS: u8 = 1;
 
-/// The socket of the load balancer that has this TLS directory and this NBD port.
+/// The socket of the load balancer with this TLS directory, which listens for NBD at `address`.
 #[must_use]
-pub fn socket_path(dir: &Path, port: u16) -> PathBuf {
-    dir.join(format!("nbd-{port}.sock"))
+pub fn socket_path(dir: &Path, address: SocketAddr) -> PathBuf {
+    let (ip, port) = (address.ip().to_canonical(), address.port());
+    let host = if ip.is_unspecified() { "any".to_owned() } else { ip.to_string() };
+    dir.join(format!("nbd-{host}-{port}.sock"))
 }
 
 /// Lets a Unix socket take the place of a TCP socket. Reads, writes and events are the same for

@@ -265,7 +265,7 @@ mod long {
             assert!(!is_local_after_a_new_session());
             std::os::unix::fs::chown(&tls, Some(0), None).unwrap();
         }
-        fs::remove_file(a.dir.join(format!("tls/balancer/nbd-{}.sock", a.nbd))).unwrap();
+        fs::remove_file(a.dir.join(format!("tls/balancer/nbd-127.0.0.1-{}.sock", a.nbd))).unwrap();
         assert!(!is_local_after_a_new_session());
     }
 
