@@ -317,7 +317,7 @@ async fn a_refused_client_aborts_the_handshake() {
     }
     assert_eq!(options.last(), Some(&(option::ABORT, Vec::new())));
     let (_, go) = options.iter().find(|(option, _)| *option == option::GO).unwrap();
-    assert_eq!(go, &[0; 6], "no name, and no requests for information");
+    assert_eq!(go, &[0, 0, 0, 0, 0, 1, 0xcb, 0], "no name, and only the locality");
 }
 
 #[tokio::test]
