@@ -5,6 +5,7 @@
 //! to its standard error, and adds the name of the service.
 
 use std::env;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -178,7 +179,9 @@ async fn run_once(setup: &ProcessConfig, handle: &mut ServiceHandle) -> Result<(
     // Print the remaining output before reporting the exit.
     let last =
         timeout(OUTPUT_TIMEOUT, forwarder).await.ok().and_then(Result::ok).unwrap_or_default();
-    if stopping.is_stopping() && status.success() {
+    // A process that has only just started has no handler for the signal, and nothing to finish.
+    let is_terminated = status.signal() == Some(Signal::TERM.as_raw());
+    if stopping.is_stopping() && (status.success() || is_terminated) {
         return Ok(());
     }
     let pid = pid.unwrap_or_default();
