@@ -26,7 +26,7 @@ const TABLES: [Table; 3] = [
     Table { path: "/proc/net/unix", state: 5, established: "03", inode: 6 },
 ];
 
-/// The numbers are those of columns.
+/// `state` and `inode` are column numbers, from 0.
 struct Table {
     path: &'static str,
     state: usize,

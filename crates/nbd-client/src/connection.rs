@@ -97,7 +97,7 @@ impl Connection {
             replies: options.replies,
             allocation_context: true,
             // A client that requests the block size must obey it, so do not request it.
-            // A server takes one that requests no locality for a client that keeps its certificate.
+            // The request for the locality tells the server that the client renews its certificate.
             info: InfoRequests { locality: true, ..InfoRequests::default() },
         };
         let open = async {

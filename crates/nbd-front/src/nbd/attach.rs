@@ -64,7 +64,7 @@ pub(super) async fn serve(stream: TcpStream, origin: ConnectionOrigin, front: &A
     let Some(mut client) = opened.session else { return };
     if let Some((stream, negotiated, meter)) = negotiated {
         let export = negotiated.export.name.to_string();
-        // Only the clients of this product ask, and they read their files anew.
+        // Only this product's clients ask for the locality, and they reload their certificates.
         if let Some(tls) = front.tls.as_ref().filter(|_| !handshake.has_asked_for_locality()) {
             tls.watch_kept_certificate(&stream, &export);
         }

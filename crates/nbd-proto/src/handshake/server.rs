@@ -324,7 +324,7 @@ impl ServerHandshake {
         self.locality = locality;
     }
 
-    /// Whether the client knows the info type of this server. Other servers' clients do not.
+    /// Whether the client has requested the [`Locality`]. Third-party clients never do.
     #[must_use]
     pub const fn has_asked_for_locality(&self) -> bool {
         self.has_asked_for_locality
